@@ -1,7 +1,12 @@
-"""Saves and restores the tracks of a live source, so that another worker continues them."""
+"""Saves and restores tracks, so that another worker continues them.
+
+A live source saves a small state with every frame, in times relative to that frame. A recording saves an exact one.
+"""
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
@@ -12,13 +17,15 @@ from zoofleet._tracking.tracker import Track
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["MAX_TRACKS", "places_in", "restored_track", "saved_track"]
+__all__ = ["MAX_TRACKS", "check_exact", "exact_track", "places_in", "restored_track", "resumed_track", "saved_track"]
 
 MAX_TRACKS: Final = 1000
-"""Maximum tracks of one task in a checkpoint."""
+"""Maximum tracks of one task in a live source's checkpoint."""
 
 _MAX_REST_SECONDS: Final = 1e6
 _MAX_LOG_SIDE: Final = 30
+_MAX_EXACT_LOG_SIDE: Final = 100
+"""Above that of any box of 32-bit floats."""
 
 
 def saved_track(track: Track, time: float) -> vision_pb2.TrackState:
@@ -49,6 +56,86 @@ def restored_track(saved: vision_pb2.TrackState) -> Track:
     motion = Motion(numbers[:20].reshape(5, 4), (0.0, 0.0))
     rest_time, counts = seen - saved.rest_seconds, (saved.missed_count, saved.hit_count)
     return Track(motion, set(saved.labels), seen, numbers[20:24], rest_time, saved.track_id, *counts)
+
+
+def exact_track(track: Track) -> vision_pb2.TrackState:
+    """Return a track's whole state."""
+    return vision_pb2.TrackState(
+        track_id=track.track_id,
+        labels=sorted(track.labels),
+        missed_count=track.missed,
+        hit_count=track.hits,
+        exact=vision_pb2.TrackState.Exact(
+            motion=track.motion.state.ravel().tolist(),
+            surprise=track.motion.surprise,
+            rest_box=track.rest.tolist(),
+            rest_time_seconds=track.rest_time,
+            seen_time_seconds=track.seen,
+            appearance=None if track.appearance is None else track.appearance.tolist(),
+        ),
+    )
+
+
+def resumed_track(saved: vision_pb2.TrackState) -> Track:
+    """Return a track of a checkpoint that `check_exact` has accepted."""
+    exact = saved.exact
+    return Track(
+        motion=Motion(np.array(exact.motion).reshape(5, 4), exact.surprise[:] or None),
+        labels=set(saved.labels),
+        seen=exact.seen_time_seconds,
+        rest=np.array(exact.rest_box),
+        rest_time=exact.rest_time_seconds,
+        track_id=saved.track_id,
+        missed=saved.missed_count,
+        hits=saved.hit_count,
+        appearance=np.array(exact.appearance) if exact.appearance else None,
+    )
+
+
+def check_exact(checkpoint: vision_pb2.Checkpoint) -> None:
+    """Raise `InvalidArgumentError` unless a checkpoint has the exact state and the totals of one task."""
+    if not (len(checkpoint.counts) == len(checkpoint.tracking) == 1 and _is_whole(checkpoint)):
+        raise InvalidArgumentError("the tracking checkpoint is damaged; accepted: one that a recording has stored")
+
+
+def _is_whole(checkpoint: vision_pb2.Checkpoint) -> bool:
+    state, zones = checkpoint.tracking[0], checkpoint.counts[0].zones
+    exact, ids = state.exact, [track.track_id for track in state.tracks if track.track_id]
+    numbers = [exact.time_seconds, exact.same_distance, exact.apart_distance]
+    occupants = Counter(
+        (name, visit.category)
+        for track in state.tracks
+        for name, visit in track.visits.items()
+        if not visit.pending_frame_count
+    )
+    return (
+        state.HasField("exact")
+        and min(state.width, state.height) > 0
+        and all(map(math.isfinite, numbers))
+        and all(0 <= each < math.inf for each in exact.intervals)
+        and exact.resuming_until_seconds < math.inf
+        and len(set(ids)) == len(ids)
+        and max(ids, default=0) < checkpoint.next_track_id
+        and len({len(track.exact.appearance) for track in state.tracks} - {0}) <= 1
+        and all(map(_is_whole_track, state.tracks))
+        and occupants == Counter({(each.name, each.category): each.enter_count - each.exit_count for each in zones})
+    )
+
+
+def _is_whole_track(track: vision_pb2.TrackState) -> bool:
+    exact = track.exact
+    numbers = [*exact.motion, *exact.surprise, *exact.rest_box, *exact.appearance, exact.seen_time_seconds]
+    numbers += track.votes.values()
+    numbers += [side.exact_across + side.exact_along for side in track.sides.values()]
+    numbers += [visit.first_seconds + visit.last_seconds for visit in track.visits.values()]
+    return (
+        (len(exact.motion), len(exact.rest_box)) == (20, 4)
+        and len(exact.surprise) in (0, 2)
+        and track.hit_count > 0
+        and all(map(math.isfinite, numbers))
+        and exact.rest_time_seconds < math.inf
+        and max(map(abs, exact.motion[2:4])) < _MAX_EXACT_LOG_SIDE
+    )
 
 
 def places_in(

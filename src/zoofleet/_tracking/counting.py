@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container, Sequence
-from dataclasses import asdict, dataclass, field
+from copy import deepcopy
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -107,6 +108,9 @@ class Counter:
 
     Args:
         options: has the lines and zones, which `check_regions` has accepted.
+
+    Attributes:
+        resuming_until: until this time, objects that appear in a zone may have entered it during a gap.
     """
 
     def __init__(self, options: vision_pb2.VideoTaskOptions) -> None:
@@ -118,41 +122,56 @@ class Counter:
         self._objects: dict[int, _Object] = {}
         self._events: list[vision_pb2.CountEvent] = []
         self._time = 0.0
-        self._resuming_until = -math.inf
+        self.resuming_until = -math.inf
         self._is_restored = False
         """Whether a checkpoint may still owe events."""
 
     def save(self, track: vision_pb2.TrackState, time: float) -> None:
         """Add an object's state to its track, with times relative to `time`."""
-        found = self._objects.get(track.track_id, _Object())
+        found, is_exact = self._objects.get(track.track_id, _Object()), track.HasField("exact")
         track.votes.update(found.votes)
         for name, side in found.sides.items():
-            track.sides[name].CopyFrom(track.Side(**asdict(side)))
+            kept = track.sides[name]
+            kept.between_ends = side.between_ends
+            if side.inner is not None:
+                kept.inner = side.inner
+            if is_exact:
+                kept.exact_across, kept.exact_along = side.across, side.along
+            else:
+                kept.across, kept.along = side.across, side.along
         for name, visit in found.visits.items():
-            if visit.inside:
+            if visit.inside or (is_exact and visit.frames):
                 saved = track.visits[name]
-                saved.category, saved.after_gap = visit.category, visit.after_gap
+                saved.category, saved.after_gap = visit.category if visit.inside else "", visit.after_gap
                 saved.first_seconds, saved.last_seconds = time - visit.first, time - visit.last
+                saved.pending_frame_count = 0 if visit.inside else visit.frames
 
     def restore(
-        self, totals: vision_pb2.Counts, tracks: Sequence[vision_pb2.TrackState], lines: Sequence[vision_pb2.Line]
+        self, totals: vision_pb2.Counts, tracks: Sequence[vision_pb2.TrackState], state: vision_pb2.TrackingState
     ) -> None:
-        """Continue from a checkpoint at time 0, whose tracks refer to `lines`. Lines and zones are matched by name."""
+        """Continue from a checkpoint, with some of its state's tracks. Lines and zones are matched by name."""
+        totals = deepcopy(totals)
         self._crossings = {(each.name, each.category): each for each in totals.lines if each.name in self._lines}
         self._stays = {(each.name, each.category): each for each in totals.zones}
         self._is_restored = True
-        # An object has not crossed a line that was moved past it.
+        if is_exact := state.HasField("exact"):
+            self._time, self.resuming_until = state.exact.time_seconds, state.exact.resuming_until_seconds
+        # An object has not crossed a line that was moved past it. Another anchor moves each object likewise.
+        lines = state.lines if state.center_anchor == self._is_centered else []
         unmoved = {line.name for line in lines if self._lines.get(line.name) == _ends(line)}
         for track in tracks:
-            found = self._objects[track.track_id] = _Object(dict(track.votes))
+            # The order of visits is that of their exits.
+            found = _Object(dict(track.votes), {name: _Visit() for name in self._zones})
+            self._objects[track.track_id] = found
             for name in unmoved & track.sides.keys():
                 side = track.sides[name]
                 inner = side.inner if side.HasField("inner") else None
-                found.sides[name] = _Side(side.across, side.along, inner, side.between_ends)
+                place = (side.exact_across, side.exact_along) if is_exact else (side.across, side.along)
+                found.sides[name] = _Side(*place, inner, side.between_ends)
             for name, visit in track.visits.items():
-                if (name, visit.category) in self._stays:
-                    times = -visit.first_seconds, -visit.last_seconds
-                    found.visits[name] = _Visit(True, visit.category, visit.after_gap, *times)
+                if (frames := visit.pending_frame_count) or (name, visit.category) in self._stays:
+                    times = 0 - visit.first_seconds, 0 - visit.last_seconds  # never -0.0
+                    found.visits[name] = _Visit(not frames, visit.category, visit.after_gap, *times, frames)
 
     def update(
         self, sightings: Sequence[Sighting], alive: Container[int], size: tuple[int, int], time: float, *, had_gap: bool
@@ -169,7 +188,7 @@ class Counter:
         self._time, self._events = time, []
         self._is_restored = self._is_restored and self._settle()
         if self._is_restored or had_gap:
-            self._resuming_until = time + _RESUME_SECONDS
+            self.resuming_until = time + _RESUME_SECONDS
         for track_id, each in list(self._objects.items()):
             for name, visit in each.visits.items():
                 visit.after_gap |= visit.inside and (had_gap or name not in self._zones)
@@ -259,7 +278,7 @@ class Counter:
                 self._exit(name, sighting.track_id, visit)
             return
         if not (visit.inside or visit.frames):
-            visit.first, visit.after_gap = sighting.time, sighting.time <= self._resuming_until
+            visit.first, visit.after_gap = sighting.time, sighting.time <= self.resuming_until
         visit.frames += 1
         visit.last = sighting.time
         settled = visit.frames >= _SETTLE_FRAMES and visit.last - visit.first >= _SETTLE_SECONDS

@@ -106,7 +106,7 @@ class Tracker:
         self.confirmed: dict[int, tuple[Array, float]] = {}
         self.had_gap = False
         self._threshold = score_threshold
-        self._same = self._apart = 0.0
+        self.same = self.apart = 0.0
         """Running means of the cosine distance between embeddings of one object, and of different ones."""
 
     @property
@@ -250,19 +250,19 @@ class Tracker:
     def _note_apart(self, embeddings: Array) -> None:
         if (count := len(embeddings)) > 1:
             distance = 1 - float(np.square(embeddings.sum(axis=0)).sum() - count) / (count * (count - 1))
-            self._apart += (0.1 if self._apart else 1) * (distance - self._apart)
+            self.apart += (0.1 if self.apart else 1) * (distance - self.apart)
 
     def _note_appearance(self, track: Track, embedding: Array) -> None:
         if track.appearance is not None:
-            self._same += (0.05 if self._same else 1) * (1 - float(track.appearance @ embedding) - self._same)
+            self.same += (0.05 if self.same else 1) * (1 - float(track.appearance @ embedding) - self.same)
             embedding = 0.8 * track.appearance + 0.2 * embedding
         track.appearance = embedding / max(float(np.linalg.norm(embedding)), 1e-9)
 
     def _similarities(self, tracks: list[Track], embeddings: Array) -> Array:
         """Return the evidence that boxes look like tracks: (T, N). Each model has its own scale, which is measured."""
         evidence = np.zeros((len(tracks), len(embeddings)))
-        if self._apart > self._same:
-            middle, scale = (self._apart + self._same) / 2, max(self._apart - self._same, self._same, 0.01) / 2
+        if self.apart > self.same:
+            middle, scale = (self.apart + self.same) / 2, max(self.apart - self.same, self.same, 0.01) / 2
             for row, track in zip(evidence, tracks, strict=True):
                 if track.appearance is not None:
                     row[:] = _APPEARANCE_COST * np.clip((middle - 1 + embeddings @ track.appearance) / scale, -1, 1)

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from zoofleet._tracking.checkpoints import MAX_TRACKS, restored_track, saved_track
+from zoofleet._tracking.checkpoints import (
+    MAX_TRACKS,
+    check_exact,
+    exact_track,
+    restored_track,
+    resumed_track,
+    saved_track,
+)
 from zoofleet._tracking.counting import Counter, Sighting
 from zoofleet._tracking.ignored import remove
 from zoofleet._tracking.motion import Array
@@ -54,20 +61,11 @@ class TrackedTask:
 
     def save(self, time: float) -> vision_pb2.TrackingState:
         """Return the tracks at a presentation time in seconds, which is that of the last frame or later."""
-        width, height = self._size or (0, 0)
-        tracks = [saved_track(track, time) for track in self._tracker.tracks if track.track_id]
-        if self._counter:
-            for track in tracks:
-                self._counter.save(track, time)
-        return vision_pb2.TrackingState(
-            model=self._model,
-            width=width,
-            height=height,
-            intervals=self._tracker.intervals,
-            lines=self._options.lines,
-            center_anchor=self._options.center_anchor,
-            tracks=sorted(tracks, key=lambda track: not track.visits)[:MAX_TRACKS],
-        )
+        state = self._state([saved_track(track, time) for track in self._tracker.tracks if track.track_id], time)
+        state.intervals.extend(self._tracker.intervals)
+        state.tracks.sort(key=lambda track: not track.visits)
+        del state.tracks[MAX_TRACKS:]
+        return state
 
     def restore(self, totals: vision_pb2.Counts, state: vision_pb2.TrackingState) -> None:
         """Continue from a checkpoint, before the first frame. Times count from the checkpoint's frame.
@@ -83,9 +81,58 @@ class TrackedTask:
             self._tracker.tracks = list(map(restored_track, tracks))
         if self._counter or totals.zones:  # the visits of a removed zone still end
             self._counter = Counter(self._options)
-            # Another anchor moves each object, which is no crossing.
-            lines = state.lines if state.center_anchor == self._options.center_anchor else []
-            self._counter.restore(totals, tracks, lines)
+            self._counter.restore(totals, tracks, state)
+
+    def checkpoint(self) -> vision_pb2.Checkpoint:
+        """Return all that `resume` needs to give the same results as this object. Empty before the first frame."""
+        tracker = self._tracker
+        if tracker.time is None:
+            return vision_pb2.Checkpoint()
+        state = self._state(list(map(exact_track, tracker.tracks)), 0.0)
+        exact = state.Exact(
+            time_seconds=tracker.time,
+            intervals=tracker.intervals,
+            same_distance=tracker.same,
+            apart_distance=tracker.apart,
+            last_track_ids=self._ids,
+            resuming_until_seconds=self._counter.resuming_until if self._counter else -np.inf,
+        )
+        state.exact.CopyFrom(exact)
+        return vision_pb2.Checkpoint(next_track_id=self.next_id, counts=[self.totals()], tracking=[state])
+
+    def resume(self, checkpoint: vision_pb2.Checkpoint) -> None:
+        """Continue from the `checkpoint` of a task with the same options, before the first frame. Times continue.
+
+        Raises:
+            InvalidArgumentError: the checkpoint is damaged.
+        """
+        if not checkpoint.ByteSize():
+            return
+        check_exact(checkpoint)
+        tracker, state = self._tracker, checkpoint.tracking[0]
+        self._model, self._size, self._ids = state.model, (state.width, state.height), state.exact.last_track_ids[:]
+        tracker.next_id, tracker.time = checkpoint.next_track_id, state.exact.time_seconds
+        tracker.same, tracker.apart = state.exact.same_distance, state.exact.apart_distance
+        tracker.intervals.extend(state.exact.intervals)
+        tracker.tracks = list(map(resumed_track, state.tracks))
+        if self._counter:
+            counted = sorted((track for track in state.tracks if track.track_id), key=lambda track: track.track_id)
+            self._counter.restore(checkpoint.counts[0], counted, state)
+
+    def _state(self, tracks: list[vision_pb2.TrackState], time: float) -> vision_pb2.TrackingState:
+        """Return what both kinds of checkpoints have, with visits relative to `time`."""
+        if self._counter:
+            for track in tracks:
+                self._counter.save(track, time)
+        width, height = self._size or (0, 0)
+        return vision_pb2.TrackingState(
+            model=self._model,
+            width=width,
+            height=height,
+            lines=self._options.lines,
+            center_anchor=self._options.center_anchor,
+            tracks=tracks,
+        )
 
     def follow(self, result: vision_pb2.Result, time: float) -> None:
         """Add tracks and counts to a result, and leave out the objects of low score that belong to no track.

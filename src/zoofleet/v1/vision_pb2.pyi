@@ -2145,6 +2145,50 @@ class TrackingState(message.Message):
 
     DESCRIPTOR: descriptor.Descriptor
 
+    @typing.final
+    class Exact(message.Message):
+        """What a recording needs in addition, to continue exactly as if it had not been interrupted."""
+
+        DESCRIPTOR: descriptor.Descriptor
+
+        TIME_SECONDS_FIELD_NUMBER: builtins.int
+        INTERVALS_FIELD_NUMBER: builtins.int
+        SAME_DISTANCE_FIELD_NUMBER: builtins.int
+        APART_DISTANCE_FIELD_NUMBER: builtins.int
+        LAST_TRACK_IDS_FIELD_NUMBER: builtins.int
+        RESUMING_UNTIL_SECONDS_FIELD_NUMBER: builtins.int
+        time_seconds: builtins.float
+        """The last frame's presentation time in seconds."""
+        same_distance: builtins.float
+        """The mean cosine distance between embeddings of one object."""
+        apart_distance: builtins.float
+        """The mean cosine distance between embeddings of different objects."""
+        resuming_until_seconds: builtins.float
+        """Until this presentation time, objects that appear in a zone count as `after_gap`."""
+        @builtins.property
+        def intervals(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+            """Replaces `TrackingState.intervals`."""
+
+        @builtins.property
+        def last_track_ids(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+            """The tracks of the objects of the last frame that the model analyzed."""
+
+        def __init__(
+            self,
+            *,
+            time_seconds: builtins.float = ...,
+            intervals: abc.Iterable[builtins.float] | None = ...,
+            same_distance: builtins.float = ...,
+            apart_distance: builtins.float = ...,
+            last_track_ids: abc.Iterable[builtins.int] | None = ...,
+            resuming_until_seconds: builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["apart_distance", b"apart_distance", "intervals", b"intervals", "last_track_ids", b"last_track_ids", "resuming_until_seconds", b"resuming_until_seconds", "same_distance", b"same_distance", "time_seconds", b"time_seconds"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     MODEL_FIELD_NUMBER: builtins.int
     WIDTH_FIELD_NUMBER: builtins.int
     HEIGHT_FIELD_NUMBER: builtins.int
@@ -2152,6 +2196,7 @@ class TrackingState(message.Message):
     LINES_FIELD_NUMBER: builtins.int
     TRACKS_FIELD_NUMBER: builtins.int
     CENTER_ANCHOR_FIELD_NUMBER: builtins.int
+    EXACT_FIELD_NUMBER: builtins.int
     model: builtins.str
     """The task's model."""
     width: builtins.int
@@ -2172,6 +2217,10 @@ class TrackingState(message.Message):
     def tracks(self) -> containers.RepeatedCompositeFieldContainer[TrackState]:
         """At most 1000 tracks, those in zones first."""
 
+    @builtins.property
+    def exact(self) -> TrackingState.Exact:
+        """Set in an exact state. It has all tracks in order, unconfirmed ones with id 0, and its visits count back from time 0."""
+
     def __init__(
         self,
         *,
@@ -2182,10 +2231,11 @@ class TrackingState(message.Message):
         lines: abc.Iterable[Line] | None = ...,
         tracks: abc.Iterable[TrackState] | None = ...,
         center_anchor: builtins.bool = ...,
+        exact: TrackingState.Exact | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["exact", b"exact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["center_anchor", b"center_anchor", "height", b"height", "intervals", b"intervals", "lines", b"lines", "model", b"model", "tracks", b"tracks", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["center_anchor", b"center_anchor", "exact", b"exact", "height", b"height", "intervals", b"intervals", "lines", b"lines", "model", b"model", "tracks", b"tracks", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2205,6 +2255,8 @@ class TrackState(message.Message):
         ALONG_FIELD_NUMBER: builtins.int
         INNER_FIELD_NUMBER: builtins.int
         BETWEEN_ENDS_FIELD_NUMBER: builtins.int
+        EXACT_ACROSS_FIELD_NUMBER: builtins.int
+        EXACT_ALONG_FIELD_NUMBER: builtins.int
         across: builtins.float
         """The signed distance in pixels."""
         along: builtins.float
@@ -2213,6 +2265,10 @@ class TrackState(message.Message):
         """The side that it was last clearly on."""
         between_ends: builtins.bool
         """Whether it last changed sides between the line's ends."""
+        exact_across: builtins.float
+        """Replaces `across` in an exact state."""
+        exact_along: builtins.float
+        """Replaces `along` in an exact state."""
         def __init__(
             self,
             *,
@@ -2220,10 +2276,12 @@ class TrackState(message.Message):
             along: builtins.float = ...,
             inner: builtins.bool | None = ...,
             between_ends: builtins.bool = ...,
+            exact_across: builtins.float = ...,
+            exact_along: builtins.float = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = typing.Literal["_inner", b"_inner", "inner", b"inner"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = typing.Literal["_inner", b"_inner", "across", b"across", "along", b"along", "between_ends", b"between_ends", "inner", b"inner"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = typing.Literal["_inner", b"_inner", "across", b"across", "along", b"along", "between_ends", b"between_ends", "exact_across", b"exact_across", "exact_along", b"exact_along", "inner", b"inner"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__inner: _TypeAlias = typing.Literal["inner"]  # noqa: Y015
         _WhichOneofArgType__inner: _TypeAlias = typing.Literal["_inner", b"_inner"]  # noqa: Y015
@@ -2239,6 +2297,7 @@ class TrackState(message.Message):
         FIRST_SECONDS_FIELD_NUMBER: builtins.int
         LAST_SECONDS_FIELD_NUMBER: builtins.int
         AFTER_GAP_FIELD_NUMBER: builtins.int
+        PENDING_FRAME_COUNT_FIELD_NUMBER: builtins.int
         category: builtins.str
         """The category of the ENTER event."""
         first_seconds: builtins.float
@@ -2247,6 +2306,8 @@ class TrackState(message.Message):
         """Seconds since it was last seen in the zone."""
         after_gap: builtins.bool
         """Whether the stay includes a gap."""
+        pending_frame_count: builtins.int
+        """In an exact state: above 0 if it has had no ENTER event yet, after this many frames in the zone."""
         def __init__(
             self,
             *,
@@ -2254,10 +2315,59 @@ class TrackState(message.Message):
             first_seconds: builtins.float = ...,
             last_seconds: builtins.float = ...,
             after_gap: builtins.bool = ...,
+            pending_frame_count: builtins.int = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = typing.Literal["after_gap", b"after_gap", "category", b"category", "first_seconds", b"first_seconds", "last_seconds", b"last_seconds"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = typing.Literal["after_gap", b"after_gap", "category", b"category", "first_seconds", b"first_seconds", "last_seconds", b"last_seconds", "pending_frame_count", b"pending_frame_count"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @typing.final
+    class Exact(message.Message):
+        """Replaces the track's `float` fields in an exact state."""
+
+        DESCRIPTOR: descriptor.Descriptor
+
+        MOTION_FIELD_NUMBER: builtins.int
+        SURPRISE_FIELD_NUMBER: builtins.int
+        REST_BOX_FIELD_NUMBER: builtins.int
+        REST_TIME_SECONDS_FIELD_NUMBER: builtins.int
+        SEEN_TIME_SECONDS_FIELD_NUMBER: builtins.int
+        APPEARANCE_FIELD_NUMBER: builtins.int
+        rest_time_seconds: builtins.float
+        """The presentation time at which it did; minus infinity if it has never moved."""
+        seen_time_seconds: builtins.float
+        """The presentation time of its last box."""
+        @builtins.property
+        def motion(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+            """The 20 numbers of its Kalman filter."""
+
+        @builtins.property
+        def surprise(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+            """The last error of its center's x and y, in standard deviations. Empty before its second box."""
+
+        @builtins.property
+        def rest_box(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+            """The box where it last came to rest."""
+
+        @builtins.property
+        def appearance(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+            """The running mean of its embeddings, if any."""
+
+        def __init__(
+            self,
+            *,
+            motion: abc.Iterable[builtins.float] | None = ...,
+            surprise: abc.Iterable[builtins.float] | None = ...,
+            rest_box: abc.Iterable[builtins.float] | None = ...,
+            rest_time_seconds: builtins.float = ...,
+            seen_time_seconds: builtins.float = ...,
+            appearance: abc.Iterable[builtins.float] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["appearance", b"appearance", "motion", b"motion", "rest_box", b"rest_box", "rest_time_seconds", b"rest_time_seconds", "seen_time_seconds", b"seen_time_seconds", "surprise", b"surprise"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2334,6 +2444,7 @@ class TrackState(message.Message):
     VOTES_FIELD_NUMBER: builtins.int
     SIDES_FIELD_NUMBER: builtins.int
     VISITS_FIELD_NUMBER: builtins.int
+    EXACT_FIELD_NUMBER: builtins.int
     track_id: builtins.int
     """Its track."""
     unseen_seconds: builtins.float
@@ -2368,6 +2479,10 @@ class TrackState(message.Message):
     def visits(self) -> containers.MessageMap[builtins.str, TrackState.Visit]:
         """By the zone's name."""
 
+    @builtins.property
+    def exact(self) -> TrackState.Exact:
+        """Set in an exact state."""
+
     def __init__(
         self,
         *,
@@ -2382,10 +2497,11 @@ class TrackState(message.Message):
         votes: abc.Mapping[builtins.str, builtins.float] | None = ...,
         sides: abc.Mapping[builtins.str, TrackState.Side] | None = ...,
         visits: abc.Mapping[builtins.str, TrackState.Visit] | None = ...,
+        exact: TrackState.Exact | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["exact", b"exact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["hit_count", b"hit_count", "labels", b"labels", "missed_count", b"missed_count", "motion", b"motion", "rest_box", b"rest_box", "rest_seconds", b"rest_seconds", "sides", b"sides", "track_id", b"track_id", "unseen_seconds", b"unseen_seconds", "visits", b"visits", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["exact", b"exact", "hit_count", b"hit_count", "labels", b"labels", "missed_count", b"missed_count", "motion", b"motion", "rest_box", b"rest_box", "rest_seconds", b"rest_seconds", "sides", b"sides", "track_id", b"track_id", "unseen_seconds", b"unseen_seconds", "visits", b"visits", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

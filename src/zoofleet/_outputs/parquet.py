@@ -13,6 +13,7 @@ from zoofleet._outputs.records import column_keys
 from zoofleet._outputs.updates.entry_blocks import EntryBlock
 from zoofleet._outputs.updates.identity import ENTRY_KEYS
 from zoofleet._values.columns import Column
+from zoofleet._values.layouts import CAMERA
 from zoofleet._values.outcomes import OUTCOME_KINDS
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, ZoofleetError
@@ -85,6 +86,11 @@ def schema_of(layout: Layout) -> Any:
     own = [*(_stream_schema() if layout.of_camera else _schema())]
     if any(task.video.HasField("recording") for task in layout.tasks):
         own.append(_stream_schema().field("time"))
+        recording = layout.tasks[0].video.recording
+        if CAMERA in recording.layout:
+            own.append(("camera", pa.string()))
+        if recording.joined and "gap_seconds" not in passed_through(layout):
+            own.append(("gap_seconds", pa.float64()))
     tasks = {task.WhichOneof("options") for task in layout.tasks}
     own += [each for kind in OUTCOME_KINDS.values() if tasks & set(kind.tasks) for each in kind.columns(pa).items()]
     return pa.schema([*own, *((key, column.arrow_type()) for key, column in passed_through(layout).items())])

@@ -109,7 +109,11 @@ def frame_rows(frame: FrameResults, *, arrays: bool = False) -> list[dict[str, A
     row = {"video": frame.video} | _position(frame) | {"ticks": frame.ticks, "key_frame": frame.key_frame}
     if frame.time is not None:
         row["time"] = frame.time if arrays else rfc3339(frame.time)
-    return [row | record for record in _results(frame, arrays=arrays)]
+    if frame.camera:
+        row["camera"] = frame.camera
+    # Outages are known only where frames are read in order, as tracked ones are.
+    tracked = row if frame.recording_seconds is None else row | {"gap_seconds": round(frame.gap_seconds, 3)}
+    return [(tracked if "track_ids" in record else row) | record for record in _results(frame, arrays=arrays)]
 
 
 def frame_record(frame: FrameResults, *, named: bool = False) -> dict[str, Any]:
@@ -119,6 +123,8 @@ def frame_record(frame: FrameResults, *, named: bool = False) -> dict[str, Any]:
         record |= {"latency": round(frame.latency, 3), "dropped": frame.dropped_frame_count}
     if frame.time is not None:
         record["time"] = rfc3339(frame.time)
+    if frame.camera:
+        record["camera"] = frame.camera
     if frame.gap_seconds:
         record["gap_seconds"] = round(frame.gap_seconds, 3)
     return record

@@ -9,6 +9,7 @@ from zoofleet._tracking.tracking import TrackedTask
 from zoofleet._values.results import Result
 from zoofleet._values.segment_items import number_of, span_of
 from zoofleet._values.video import FrameResults
+from zoofleet._values.video_names import camera_of
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.v1 import vision_pb2
 
@@ -31,7 +32,7 @@ def _label_frames(name: str, result: vision_pb2.Result) -> None:
 
 @dataclass(slots=True)
 class _Place:
-    """How far the results of one task on one video, or on a joined recording, have come.
+    """How far the results of one task on one video, or on a camera's joined recording, have come.
 
     Attributes:
         next_frame: the first frame of the segment whose result comes next. In a joined recording, segments are
@@ -65,6 +66,7 @@ class FramesInOrder:
 
     def __init__(self, tasks: Iterable[vision_pb2.Task], *, only_tracked: bool = False) -> None:
         self._tasks = {task.model: task for task in tasks}
+        self._layout = next((task.video.recording.layout for task in self._tasks.values()), "")
         self._only_tracked = only_tracked
         self._places: dict[tuple[str, str], _Place] = {}
         if any(task.video.track for task in self._tasks.values()):
@@ -84,7 +86,7 @@ class FramesInOrder:
         """Take a segment's result, and yield the frames whose turn has come."""
         name, start, end = span_of(result.item_id)
         if (number := number_of(result.item_id)) is not None:
-            name, start, end = "", number, number + 1
+            name, start, end = camera_of(name, self._layout), number, number + 1
         place = self._places.get((name, result.model)) or self._begin(name, result.model)
         place.waiting[start] = end, result
         if self._only_tracked and place.tracker is None:
@@ -110,12 +112,13 @@ class FramesInOrder:
         place.next_frame, result = place.waiting.pop(position)
         name, start, end = span_of(result.item_id)
         placement, is_joined = result.segment.placement, number_of(result.item_id) is not None
+        camera = camera_of(name, self._layout)
         if name != place.video:
             place.video, place.pts = name, 0.0
             if place.gap is not None:
                 place.gap += max(placement.gap_seconds, 0.0)
         if result.HasField("error"):
-            yield FrameResults(start, place.pts, (Result.from_proto(result),), video=name)
+            yield FrameResults(start, place.pts, (Result.from_proto(result),), video=name, camera=camera)
             return
         _label_frames(name, result)
         for frame in result.segment.frames:
@@ -129,7 +132,10 @@ class FramesInOrder:
             shown = FrameResults.from_proto(frame, name)
             # Outages can be told only in order.
             gap, place.gap = place.gap or 0.0, None if self._only_tracked and place.tracker is None else 0.0
-            yield replace(shown, recording_seconds=seconds, gap_seconds=gap) if is_joined else shown
+            if is_joined:
+                yield replace(shown, recording_seconds=seconds, gap_seconds=gap, camera=camera)
+            else:
+                yield replace(shown, camera=camera)
         if result.source.version and not result.source.partial and not is_joined:
             place.tracker = None  # the task has no later result in this video
         if result.segment.HasField("error"):
@@ -141,4 +147,4 @@ class FramesInOrder:
                 source=result.source if result.HasField("source") else None,
                 error=result.segment.error,
             )
-            yield FrameResults(end, place.pts, (Result.from_proto(damage),), video=name)
+            yield FrameResults(end, place.pts, (Result.from_proto(damage),), video=name, camera=camera)

@@ -13,8 +13,8 @@ from zoofleet.errors import InvalidArgumentError
 
 EXAMPLE: Final = "%Y-%m-%d/%H/{camera}/%M.%S"
 
-_CAMERA: Final = "{camera}"
-_WILDCARDS: Final = {_CAMERA: ".+", "*": ".*"}
+CAMERA: Final = "{camera}"
+_WILDCARDS: Final = {CAMERA: ".+", "*": ".*"}
 _CODES: Final = {
     "%Y": r"\d{4}",
     **dict.fromkeys(("%y", "%m", "%d", "%H", "%I", "%M", "%S"), r"\d\d"),
@@ -80,7 +80,7 @@ def _match(components: tuple[_Component, ...], names: list[str]) -> Named:
         for field, value in zip(component.fields, found.groups(), strict=True):
             if field != "*" and values.setdefault(field, value) != value:
                 raise ValueError(name)
-    camera = values.pop(_CAMERA, "")
+    camera = values.pop(CAMERA, "")
     if "%s" in values:
         return Named(datetime.fromtimestamp(int(values["%s"]), UTC), camera)
     time = datetime.strptime(" ".join(values.values()), " ".join(values))
@@ -103,7 +103,7 @@ def _components(layout: str) -> tuple[_Component, ...]:
             if piece[0] in "%{" and piece != "%%" and piece not in _FIELDS:
                 raise invalid(f"has the unknown field {piece!r}", f"{', '.join(_FIELDS)}, %%")
         if sum(piece in _WILDCARDS for piece in pieces) > _MAX_WILDCARDS:
-            raise invalid("has too many wildcards", f"{_MAX_WILDCARDS} of * and {_CAMERA} per folder or file name")
+            raise invalid("has too many wildcards", f"{_MAX_WILDCARDS} of * and {CAMERA} per folder or file name")
         pattern = "".join(f"({_FIELDS[piece]})" if piece in _FIELDS else re.escape(piece[0]) for piece in pieces)
         components.append(_Component(re.compile(pattern, re.ASCII), tuple(filter(_FIELDS.__contains__, pieces))))
     if {field for each in components for field in each.fields if field in _CODES} not in _WHOLE_TIMES:

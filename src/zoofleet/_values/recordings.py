@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from zoofleet._values.layouts import check_layout
+from zoofleet._values.layouts import CAMERA, check_layout
 from zoofleet._values.video_names import YEARS, named_time, zone_of
 from zoofleet._wire.time_zones import time_zone
 from zoofleet.errors import InvalidArgumentError
@@ -100,6 +100,8 @@ def check_recording(job: jobs_pb2.Job, *, skips_done: bool = False) -> None:
         )
     if first.HasField("recording") and any(column.name.lower() == "time" for column in job.columns):
         raise InvalidArgumentError("the frames of a recording have a time, so a column of that name is not accepted")
+    if CAMERA in options.layout and any(column.name.lower() == "camera" for column in job.columns):
+        raise InvalidArgumentError("the layout gives frames a camera, so a column of that name is not accepted")
     for name, value in options.ListFields():
         seconds = value.seconds if isinstance(value, Timestamp) else value
         if name.name.endswith(("_time", "_seconds")) and not 0 <= seconds < 2**34:

@@ -161,6 +161,7 @@ class FrameResults:
             `VideoTask.recording` gives it, if any.
         recording_seconds: in a joined recording, the seconds from its start. Otherwise None.
         gap_seconds: in a joined recording, the length of the outage between files right before this frame.
+        camera: the `{camera}` of `Recording.layout` in the video's path; empty if there is none.
     """
 
     frame_index: int
@@ -175,6 +176,7 @@ class FrameResults:
     time: datetime | None = None
     recording_seconds: float | None = None
     gap_seconds: float = 0.0
+    camera: str = ""
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.FrameResults, video: str = "") -> FrameResults:

@@ -10,7 +10,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from zoofleet._media.discovery import natural_key
-from zoofleet._values.layouts import EXAMPLE, read_path
+from zoofleet._values.layouts import CAMERA, EXAMPLE, read_path
 from zoofleet._wire.time_zones import time_zone
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
@@ -82,6 +82,14 @@ def order_of(name: str, layout: str = "") -> tuple[float, list[list[str | int]]]
     if gopro := _GOPRO.match(file):  # its names have the chapter before the take
         file = f"G{gopro['take']}-{gopro['chapter'] or 0}"
     return named_time(name, vision_pb2.Recording(layout=layout)) or 0.0, list(map(natural_key, (*folders, file)))
+
+
+def camera_of(name: str, layout: str) -> str:
+    """Return the camera in a video's name; empty if the layout has none, or the name does not match it."""
+    with suppress(InvalidArgumentError):
+        if CAMERA in layout:
+            return read_path(layout, _path(name)).camera
+    return ""
 
 
 def consecutive_warning(earlier: str, later: str, tasks: Sequence[vision_pb2.Task]) -> str:

@@ -135,6 +135,8 @@ def test_files_are_counted_as_the_whole(cluster, tmp_path):
 
     printed = zoofleet("jobs", "counts", job.name, "--per", "minute", "--time-zone", "UTC", "--csv").stdout
     print(totals, printed, sep="\n")
+    stored = zoofleet("jobs", "counts", tmp_path / "table", "--per", "minute", "--time-zone", "UTC", "--csv").stdout
+    assert stored == printed
     minutes = list(csv.DictReader(io.StringIO(printed)))
     assert [row["start"] for row in minutes[:4:2]] == ["2027-03-01T07:59:00+00:00", "2027-03-01T08:00:00+00:00"]
     for name, expected in (("mid", crossings), ("left", sum(z.enter_count + z.exit_count for z in totals.zones))):

@@ -46,6 +46,7 @@ def parse_time(text: str, option: str, zone: tzinfo) -> datetime | None:
 
 def rows_of(history: CountHistory, *, by_category: bool) -> Iterator[dict[str, Any]]:
     """Yield a row for each period and line or zone, or for each of its categories. Unobserved counts are None."""
+    has_cameras = any(region.camera for period in history.periods for region in period.regions)
     for period in history.periods:
         for region in period.regions:
             groups = [[each] for each in region.categories] if by_category else []
@@ -58,7 +59,8 @@ def rows_of(history: CountHistory, *, by_category: bool) -> Iterator[dict[str, A
                     *(counts if region.has_data else (None, None, None)),
                     *(round(region.observed_seconds, 3), round(period.seconds)),
                 )
-                yield dict(zip(_COLUMNS, values, strict=True))
+                row = dict(zip(_COLUMNS, values, strict=True))
+                yield row | {"camera": region.camera or None} if has_cameras else row
 
 
 def print_rows(history: CountHistory, zone_name: str, *, by_category: bool, as_csv: bool, as_json: bool) -> None:
@@ -81,7 +83,7 @@ def print_csv(rows: list[dict[str, Any]]) -> None:
         return value.isoformat() if isinstance(value, datetime) else value
 
     writer = csv.writer(sys.stdout, lineterminator="\n")
-    writer.writerow(_COLUMNS)
+    writer.writerow(rows[0] if rows else _COLUMNS)
     writer.writerows(map(cell, row.values()) for row in rows)
 
 
@@ -90,10 +92,13 @@ def print_table(rows: list[dict[str, Any]], zone_name: str) -> None:
     if not rows:
         stderr().print("No counts: the camera has no line or zone, or did not exist in this range.")
         return
-    result = table(escape(zone_name), "line or zone", ">in", ">out", ">observed")
+    headings = ["camera"] if "camera" in rows[0] else []
+    result = table(escape(zone_name), *headings, "line or zone", ">in", ">out", ">observed")
     result.columns[0].no_wrap = True
+    if headings:
+        result.columns[1].overflow = "fold"  # the names of manifests differ at their ends
     has_shift = len({row["start"].utcoffset() for row in rows}) > 1
-    sums: dict[str, tuple[int, int]] = {}
+    sums: dict[tuple[str, ...], tuple[int, int]] = {}
     now = datetime.now(UTC)
     lines, zones = ({row["name"] for row in rows if row["kind"] == kind} for kind in ("line", "zone"))
     for row in rows:
@@ -102,19 +107,20 @@ def print_table(rows: list[dict[str, Any]], zone_name: str) -> None:
             start += f" {row['start']:%H:%M}" + (f" {row['start']:%z}" if has_shift else "")
         kind = row["kind"] if row["name"] in lines and row["name"] in zones else None
         name = escape(", ".join(filter(None, (row["name"], kind, row["model"], row["category"]))))
+        names: tuple[str, ...] = (escape(row["camera"] or ""), name) if headings else (name,)
         if row["in"] is None:
-            result.add_row(start, name, "–", "–", "[red]no data[/]")
+            result.add_row(start, *names, "–", "–", "[red]no data[/]")
             continue
         share = f"{math.floor(100 * row['observed_seconds'] / row['period_seconds']) or '<1'}%"
         if row["end"] > now:
             share += " so far"
         elif share != "100%":
             share = f"[yellow]{share}[/]"
-        result.add_row(start, name, f"{row['in']:,}", f"{row['out']:,}", share)
-        before = sums.get(name, (0, 0))
-        sums[name] = before[0] + row["in"], before[1] + row["out"]
-    for name, (in_count, out_count) in sums.items():
-        result.add_row("sum", name, f"{in_count:,}", f"{out_count:,}", "", style="bold")
+        result.add_row(start, *names, f"{row['in']:,}", f"{row['out']:,}", share)
+        before = sums.get(names, (0, 0))
+        sums[names] = before[0] + row["in"], before[1] + row["out"]
+    for names, (in_count, out_count) in sums.items():
+        result.add_row("sum", *names, f"{in_count:,}", f"{out_count:,}", "", style="bold")
     stdout().print(result)
 
 

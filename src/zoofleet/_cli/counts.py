@@ -22,7 +22,7 @@ def count_lines(counts: Counts, *, is_current: bool = True) -> Iterator[str]:
 
 
 class Totals:
-    """Keeps the latest totals of each video, or joined recording, and model."""
+    """Keeps the latest totals of each video, or each camera of a joined recording, and model."""
 
     def __init__(self) -> None:
         self._latest: dict[tuple[str, str], Counts] = {}
@@ -32,13 +32,13 @@ class Totals:
         """Take the next frame of a video."""
         if frame.gap_seconds:
             self._gaps[frame.video] = frame.gap_seconds
-        video = frame.video if frame.recording_seconds is None else ""
+        video = frame.video if frame.recording_seconds is None else frame.camera
         for result in frame.results:
             if (counts := getattr(result.outcome, "counts", None)) is not None:
                 self._latest[video, result.model] = counts
 
     def print(self) -> None:
-        """Print the totals, under the video's name in a job, and under the model's if there are several."""
+        """Print the totals, under the video's or camera's name in a job, and the model's if there are several."""
         if self._gaps:
             video, seconds = max(self._gaps.items(), key=lambda each: each[1])
             warn(f"the recording has {counted(len(self._gaps), 'gap')}; the longest is {seconds:.0f} s before {video}")

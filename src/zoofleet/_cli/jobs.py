@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import sys
+import warnings
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Literal
@@ -23,7 +25,7 @@ from zoofleet._cli.console import (
 )
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.listing import AsJson, print_json, print_list
-from zoofleet._cli.options import Address, JobName, deadline_at, local_path
+from zoofleet._cli.options import Address, JobName, deadline_at, local_path, resolve_job
 from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
@@ -198,7 +200,14 @@ def delete(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
 
 @app.command()
 def counts(
-    name: JobName,
+    context: typer.Context,
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME",
+            help="The path or URI of an output, or a job: [bold]jobs/ID[/], the ID alone, or its first 4 characters.",
+        ),
+    ],
     per: Annotated[Literal["minute", "hour", "day"], typer.Option(help="The length of periods.")] = "hour",
     time_zone: Annotated[
         str, typer.Option(metavar="ZONE", help="An IANA name such as Europe/Berlin. This machine's by default.")
@@ -208,19 +217,33 @@ def counts(
     as_json: AsJson = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Show the counts of a video job's lines and zones per minute, hour or day.
+    """Show the counts of a video job or an output per minute, hour or day.
 
-    Waits for the job to finish. The exit code is 1 if a part of it failed.
+    An output needs no cluster. A job is awaited, and the exit code is 1 if a part of it failed.
     """
+    from zoofleet import read_counts
     from zoofleet._cli.count_history import print_rows
     from zoofleet._wire.time_zones import local_time_zone
 
     if as_csv and as_json:
         raise typer.BadParameter("use only one of --csv and --json")
     zone = time_zone or local_time_zone()
-    with connect(address) as client:
-        history, job = client.get_job_counts(name, per=per, time_zone=zone), client.get_job(name)
-    print_rows(history, zone, by_category=by_category, as_csv=as_csv, as_json=as_json)
-    if job.error_count or job.state.name != "SUCCEEDED":
+    # A folder may be named after its job, which then is meant, or after a date.
+    is_job = re.fullmatch(r"(jobs/)?[0-9a-f]{4,32}", name) and not (name.isdecimal() and Path(name).is_dir())
+    job = None
+    with warnings.catch_warnings(record=True, action="always", category=UserWarning) as notes:
+        if is_job:
+            name = resolve_job(context, name)
+            with connect(address) as client:
+                history, job = client.get_job_counts(name, per=per, time_zone=zone), client.get_job(name)
+        else:
+            history = read_counts(name, per=per, time_zone=zone)
+    if is_job or as_csv or as_json or history.periods[0].regions:
+        print_rows(history, zone, by_category=by_category, as_csv=as_csv, as_json=as_json)
+    else:
+        stdout().print("No object crossed a line or entered a zone.")
+    for note in dict.fromkeys(str(each.message) for each in notes):
+        warn(note)
+    if job and (job.error_count or job.state.name != "SUCCEEDED"):
         warn(f"the counts are incomplete; see 'zoofleet jobs show {job.name}'")
         raise typer.Exit(1)

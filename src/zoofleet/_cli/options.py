@@ -74,7 +74,7 @@ def warn_unused(context: typer.Context, reason: str, *names: str) -> None:
         warn(f"{flag} has no effect {reason}")
 
 
-def _resolve_job(context: typer.Context, name: str) -> str:
+def resolve_job(context: typer.Context, name: str) -> str:
     """Return the full name of a job that is given by its name, its id, or a unique prefix of its id."""
     job_id = name.removeprefix("jobs/")
     prefix = job_name(job_id)
@@ -94,7 +94,7 @@ JobName: TypeAlias = Annotated[
     typer.Argument(
         metavar="NAME",
         help="The job: [bold]jobs/ID[/], the ID alone, or at least its first 4 characters.",
-        callback=_resolve_job,
+        callback=resolve_job,
     ),
 ]
 

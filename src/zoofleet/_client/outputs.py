@@ -1,20 +1,27 @@
-"""`read_output`: opens the results of jobs, commands and cameras as one table, without a cluster."""
+"""Reads the results of jobs, commands and cameras, and their counts, without a cluster."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Literal, overload
+from typing import TYPE_CHECKING, BinaryIO, Literal, TypeVar, overload
 
 from zoofleet._outputs.delta.log_copy import Lister, Opener
 from zoofleet._portable import path_of, slashed
+from zoofleet._tracking.periods import Calendar, interval_of
+from zoofleet._values.count_history import CountHistory
+from zoofleet._wire import time_zones
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
 
 if TYPE_CHECKING:
     import pandas as pd
     import pyarrow as pa
+
+    from zoofleet._outputs.output_tables import OutputReader
+
+_T = TypeVar("_T")
 
 
 @overload
@@ -52,21 +59,53 @@ def read_output(
         raise FailedPreconditionError("pandas is not installed: run pip install pandas")
     if isinstance(columns, str) or (columns is not None and not columns):
         raise InvalidArgumentError(f"columns is {columns!r}; accepted: a list of one or more names, or None")
+    table = _read(uri, columns, lambda reader, name: reader.file(name) if name else reader.folder())
+    return _to_pandas(table) if as_pandas else table
+
+
+def read_counts(
+    uri: str | os.PathLike[str], *, per: Literal["minute", "hour", "day"] = "hour", time_zone: str = "UTC"
+) -> CountHistory:
+    """Return the counts of the lines and zones in an output of video jobs over time, for each camera.
+
+    The output need not fit into memory. A line or zone is listed once it has had an event. This warns about footage
+    that failed or has no clock time, and about videos of the same time that it cannot tell apart.
+
+    Args:
+        uri: the output, as for `read_output`.
+        per: the length of periods.
+        time_zone: the IANA name of the zone whose hours and days are meant, such as `Europe/Berlin`.
+
+    Raises:
+        NotFoundError: there is no output, or one of its parts is missing.
+        InvalidArgumentError: the output is damaged, or `per` or the time zone is invalid.
+        FailedPreconditionError: no frame has counts and a clock time, or a package is not installed.
+        PermissionDeniedError, UnavailableError: the files cannot be read.
+    """
+    calendar = Calendar(interval_of(per), time_zones.time_zone(time_zone))
+    if find_spec("pyarrow") is None:
+        raise FailedPreconditionError("counting an output requires pyarrow: run pip install '.[parquet]' in a clone")
+    from zoofleet._tracking.stored_counts import COLUMNS, stored_counts
+
+    return _read(uri, COLUMNS, lambda reader, name: stored_counts(lambda: reader.scan(name), calendar))
+
+
+def _read(uri: str | os.PathLike[str], columns: Sequence[str] | None, read: Callable[[OutputReader, str], _T]) -> _T:
+    """Call `read` with the reader of an output's folder, and the output's name in it if it is a single file."""
     from zoofleet._outputs.output_tables import OutputReader
 
     location = path_of(os.fspath(uri))
     files, location = _in_bucket if "://" in location else _on_disk, location.rstrip("/") or "/"
     try:
         try:
-            table = OutputReader(*files(location), columns).folder()
+            return read(OutputReader(*files(location), columns), "")
         except NotFoundError:
             folder, name = os.path.split(location)
             if not name.endswith((".jsonl", ".parquet")):
                 raise
-            table = OutputReader(*files(folder), columns).file(name)
+            return read(OutputReader(*files(folder), columns), name)
     except (NotFoundError, InvalidArgumentError, FailedPreconditionError, PermissionDeniedError) as error:
         raise type(error)(f"cannot read the output {os.fspath(uri)!r}: {error}") from None
-    return _to_pandas(table) if as_pandas else table
 
 
 def _to_pandas(table: pa.Table) -> pd.DataFrame:

@@ -38,10 +38,10 @@ class Block:
     count: int
 
     def table(self, schema: pa.Schema) -> pa.Table | None:
-        """Return the results of items in the columns of `schema`, followed by the other keys of the first line.
+        """Return the results in the columns of `schema`, followed by the other keys of the first line.
 
-        None if the lines need Python's parser: frames, maps, damaged lines, and other keys unless they are scalars
-        of the same type as in the first line.
+        None if the lines need Python's parser: nested frames, maps, damaged lines, and other keys unless they are
+        scalars of the same type as in the first line.
         """
         if not _has_only_objects(self.data):
             return None
@@ -60,7 +60,7 @@ class Block:
             table.validate(full=True)  # the parser does not check UTF-8
         except (pa.ArrowException, ValueError, KeyError, AttributeError):
             return None
-        if table.num_rows != self.count or table["item"].null_count:
+        if table.num_rows != self.count or (table["item"].null_count and table["video"].null_count):
             return None
         return None if any(_may_be_rounded(table[key]) for key in others) else table
 

@@ -1,4 +1,4 @@
-"""Reads any output as one Arrow table. This module needs pyarrow."""
+"""Reads any output as one Arrow table, or in pieces. This module needs pyarrow."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from zoofleet._outputs.json_lines import JsonLines, decode_lines, read_lines, wi
 from zoofleet._outputs.parquet import Parquet, schema_of
 from zoofleet._outputs.records import TYPES_KEY, hints_in
 from zoofleet._outputs.registry import format_of
-from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE, VIDEOS_FOLDER, exists, job_parts
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE, VIDEOS_FOLDER, Parts, exists, job_parts
 from zoofleet._values.columns import Column, json_value
 from zoofleet.errors import InvalidArgumentError, NotFoundError, ZoofleetError
 
@@ -60,21 +60,22 @@ class OutputReader:
         """Return the results in the folder, whatever wrote them."""
         if has_table(self._open, self._list):
             return self._delta()
-        tables = [table for folder in ("", f"{VIDEOS_FOLDER}/") for table in self._job(folder)]
-        is_job = bool(tables)
-        for name in [RESULTS_FILE] if is_job else self._list("*.jsonl"):
-            if exists(self._open, name) and (name == RESULTS_FILE or self._has_frames(name)):
-                tables += self._file(name)
-        if not tables:
-            names = (name for glob in _CAMERA_GLOBS for name in self._list(glob) if _CAMERA_FILE.fullmatch(name))
-            tables = [table for name in names for table in self._file(name)]
-        if not tables:
-            raise NotFoundError(f"it has no {RESULTS_FILE}, manifest.json, Delta table, or files of a video or camera")
-        return self._joined(tables)
+        return self._joined(list(self._files()))
 
     def file(self, name: str) -> pa.Table:
         """Return the results in one JSON Lines or Parquet file."""
-        return self._joined(self._file(name))
+        return self._joined(list(self._file(name)))
+
+    def scan(self, name: str = "") -> Iterator[pa.Table]:
+        """Yield the results in a file, or else in the folder, as tables of bounded size. They may lack columns."""
+        if name:
+            yield from self._file(name)
+        elif has_table(self._open, self._list):
+            with read_snapshot(self._open, self._list) as snapshot:
+                for batch in snapshot.scan(self._wanted(_empty(snapshot.schema)).column_names):
+                    yield pa.Table.from_batches([batch])
+        else:
+            yield from self._files()
 
     def pieces(self, name: str) -> Iterator[pa.Table]:
         """Yield the results in a JSON Lines file as tables of bounded size, whose schemas may differ."""
@@ -141,33 +142,53 @@ class OutputReader:
             names = self._checked(snapshot.schema.names)
             return pa.Table.from_batches(snapshot.scan(self._columns), pa.schema(map(snapshot.schema.field, names)))
 
-    def _job(self, folder: str) -> list[pa.Table]:
-        if (parts := job_parts(self._open, folder)) is None:
-            return []
-        if not parts.is_complete:
-            warnings.warn("the output is incomplete: its job has not written manifest.json yet", stacklevel=5)
-        tables = [self._wanted(schema_of(Layout()).empty_table())]
-        for name in parts.counts:
-            found = self._file(folder + name)
-            parts.check(name, sum(table.num_rows for table in found))
-            tables += found
-        return tables
+    def _files(self) -> Iterator[pa.Table]:
+        """Yield the results in a folder that is no Delta table."""
+        jobs = {folder: parts for folder in ("", f"{VIDEOS_FOLDER}/") if (parts := job_parts(self._open, folder))}
+        for folder, parts in jobs.items():
+            yield from self._job(folder, parts)
+        names = [
+            name
+            for name in ([RESULTS_FILE] if jobs else self._list("*.jsonl"))
+            if exists(self._open, name) and (name == RESULTS_FILE or self._has_frames(name))
+        ]
+        if not jobs and not names:
+            names = [name for glob in _CAMERA_GLOBS for name in self._list(glob) if _CAMERA_FILE.fullmatch(name)]
+        if not jobs and not names:
+            raise NotFoundError(f"it has no {RESULTS_FILE}, manifest.json, Delta table, or files of a video or camera")
+        for name in names:
+            yield from self._file(name)
 
-    def _file(self, name: str) -> list[pa.Table]:
+    def _job(self, folder: str, parts: Parts) -> Iterator[pa.Table]:
+        if not parts.is_complete:
+            warnings.warn("the output is incomplete: its job has not written manifest.json yet", stacklevel=7)
+        yield self._wanted(schema_of(Layout()).empty_table())
+        for name in parts.counts:
+            count = 0
+            for table in self._file(folder + name):
+                count += table.num_rows
+                yield table
+            parts.check(name, count)
+
+    def _file(self, name: str) -> Iterator[pa.Table]:
         with _damage(name):
             if isinstance(form := format_of(name), Parquet):  # Arrow reads it without records in between
                 with self._open(name) as file:
                     reader = pq.ParquetFile(file, pre_buffer=False)
-                    names = self._wanted(reader.schema_arrow.empty_table()).column_names
-                    if "model" not in names:
+                    empty = self._wanted(_empty(reader.schema_arrow))
+                    if "model" not in empty.column_names:
                         raise ValueError("it has no column 'model'")
-                    return [reader.read(names, use_threads=False)]
-            if _CAMERA_FILE.fullmatch(name):
+                    if not reader.metadata.num_rows:
+                        yield empty
+                    for batch in reader.iter_batches(columns=empty.column_names, use_threads=False):
+                        yield pa.Table.from_batches([batch])
+            elif _CAMERA_FILE.fullmatch(name):
                 with self._open(name) as file:
-                    return self._tables(map(with_times, read_lines(file)), schema_of(Layout(of_camera=True)))
-            if isinstance(form, JsonLines):
-                return list(self.pieces(name))
-            return self._tables(form.decode(self._open, name), schema_of(Layout()))
+                    yield from self._tables(map(with_times, read_lines(file)), schema_of(Layout(of_camera=True)))
+            elif isinstance(form, JsonLines):
+                yield from self.pieces(name)
+            else:
+                yield from self._tables(form.decode(self._open, name), schema_of(Layout()))
 
     def _tables(self, records: Iterator[Record], schema: pa.Schema) -> list[pa.Table]:
         """Convert records. Keys that the schema lacks, such as pass-through columns, get the type of their values."""

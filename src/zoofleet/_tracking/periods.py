@@ -2,24 +2,44 @@
 
 from __future__ import annotations
 
+import warnings
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, tzinfo
+from functools import partial
+from itertools import pairwise
 from typing import Final
 
 from zoofleet._tracking.regions import Region, add_counts, regions_of
-from zoofleet._values.count_history import CountHistory
+from zoofleet._values import count_history
+from zoofleet._values.count_history import CountHistory, RegionCounts
 from zoofleet._values.video import FrameResults
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 from zoofleet.v1 import vision_pb2
-from zoofleet.v1.streams_pb2 import CountPeriod, ListCountsRequest, ListCountsResponse
+from zoofleet.v1.streams_pb2 import CountPeriod, ListCountsRequest
 
-__all__ = ["Calendar", "RecordingCounts", "add_event", "add_part", "interval_of", "observe"]
+__all__ = [
+    "MAX_INTERVAL",
+    "MICRO",
+    "TOLERANCE",
+    "Calendar",
+    "PeriodSums",
+    "RecordingCounts",
+    "add_event",
+    "add_part",
+    "interval_of",
+    "no_clock_time",
+    "observe",
+]
 
-_MICRO: Final = 1_000_000
+MICRO: Final = 1_000_000
 
-_MAX_INTERVAL: Final = 3600 * _MICRO
+MAX_INTERVAL: Final = 3600 * MICRO
 """Frames that are further apart have not observed the time between them, even without an outage."""
+
+TOLERANCE: Final = 1_500_000
+"""The microseconds by which consecutive files may overlap or lie apart, because names have whole seconds."""
 
 _INWARD: Final = (vision_pb2.COUNT_EVENT_TYPE_IN, vision_pb2.COUNT_EVENT_TYPE_ENTER)
 _OF_ZONES: Final = (vision_pb2.COUNT_EVENT_TYPE_ENTER, vision_pb2.COUNT_EVENT_TYPE_EXIT)
@@ -98,11 +118,11 @@ def observe(
         previous: the earlier frame's time in microseconds. None after an outage.
         end: the later frame's.
     """
-    start = end if previous is None or end - previous > _MAX_INTERVAL else previous
-    length = seconds * _MICRO
+    start = end if previous is None or end - previous > MAX_INTERVAL else previous
+    length = seconds * MICRO
     for first in range(start - start % length, end + 1, length):
-        period = period_of(first // _MICRO)
-        observed = (min(end, first + length) - max(start, first)) / _MICRO
+        period = period_of(first // MICRO)
+        observed = (min(end, first + length) - max(start, first)) / MICRO
         for region in regions:
             counts = region.counts_in(period)
             counts.observed_seconds = round(counts.observed_seconds + observed, 6)
@@ -126,6 +146,81 @@ def add_part(period: CountPeriod, part: CountPeriod) -> None:
             add_counts(total, found.category, found.in_count, found.out_count, found.dwell_seconds)
 
 
+def no_clock_time(video: str) -> FailedPreconditionError:
+    """Return the error for a video whose events belong to no period."""
+    return FailedPreconditionError(
+        f"{video} has no clock time; submit it with --layout or --start-time, or with "
+        "--one-recording or --time-zone if its name or metadata has the time"
+    )
+
+
+class PeriodSums:
+    """The events and observed time of recordings, by camera. The empty name stands for footage without a camera."""
+
+    def __init__(self, calendar: Calendar) -> None:
+        self._calendar = calendar
+        self._regions: dict[str, dict[Region, None]] = defaultdict(dict)
+        self._parts: dict[tuple[str, int], CountPeriod] = defaultdict(CountPeriod)
+        self._spans: dict[tuple[str, Region], list[tuple[int, int]]] = defaultdict(list)
+
+    def include(self, camera: str, regions: Iterable[Region]) -> None:
+        """List some of a camera's lines and zones in every period."""
+        self._regions[camera].update(dict.fromkeys(regions))
+
+    def part(self, camera: str, time: int) -> CountPeriod:
+        """Return what takes a camera's events at a time in seconds."""
+        return self._parts[camera, time - time % self._calendar.step]
+
+    def observe(self, camera: str, regions: Collection[Region], start: int, end: int) -> None:
+        """Add a span without outages, in microseconds."""
+        for first in range(start, end + 1, MAX_INTERVAL):
+            observe(partial(self.part, camera), self._calendar.step, regions, first, min(first + MAX_INTERVAL, end))
+        for region in regions:
+            self._spans[camera, region].append((start, end))
+
+    def history(self) -> CountHistory:
+        """Return the periods from the first frame to the last. Warn if footage of the same time was added together.
+
+        Raises:
+            FailedPreconditionError: they are too far apart.
+        """
+        periods, step = [], self._calendar.step
+        if times := {time for _, time in self._parts}:
+            start, last = self._calendar.start_of(min(times)), max(times)
+            if last - start > _MAX_PARTS * step:
+                raise FailedPreconditionError(
+                    f"the files span {(last - start) // 86400} days; accepted: {_MAX_PARTS * step // 86400}"
+                )
+            while start <= last:
+                periods.append(self._period(start))
+                start += round(periods[-1].seconds)
+        self._warn_of_overlap()
+        return CountHistory(tuple(periods), (), None)
+
+    def _period(self, start: int) -> count_history.CountPeriod:
+        period, regions = self._calendar.period(start, ()), []
+        for camera in sorted(self._regions):
+            own = CountPeriod()
+            for region in self._regions[camera]:
+                region.counts_in(own)
+            for time in range(start, period.end_time.seconds, self._calendar.step):
+                if (part := self._parts.get((camera, time))) is not None:
+                    add_part(own, part)
+            regions += [replace(RegionCounts.from_proto(each), camera=camera) for each in own.regions]
+        return replace(count_history.CountPeriod.from_proto(period), regions=tuple(regions))
+
+    def _warn_of_overlap(self) -> None:
+        for (camera, _), spans in self._spans.items():
+            for (_, end), (start, _) in pairwise(sorted(spans)):
+                if start < end - TOLERANCE:
+                    time = datetime.fromtimestamp(start // MICRO, self._calendar.zone)
+                    videos = f"videos of {camera}" if camera else "videos"
+                    advice = "" if camera else "; to separate cameras, submit them with {camera} in --layout"
+                    message = f"several {videos} cover {time}, and their counts are added together{advice}"
+                    warnings.warn(message, stacklevel=5)
+                    return
+
+
 class RecordingCounts:
     """Sums the events of a video job.
 
@@ -145,10 +240,9 @@ class RecordingCounts:
             task.model: [region for region, places in self._regions.items() if place in places]
             for place, task in enumerate(tasks)
         }
-        self._calendar = calendar
-        self._parts: dict[int, CountPeriod] = {}
-        self._previous: dict[tuple[str, str], int] = {}
-        """The microseconds of the latest frame of each recording and model, unless an outage follows it."""
+        self._sums = PeriodSums(calendar)
+        self._spans: dict[tuple[str, str, str], tuple[int, int]] = {}
+        """The microseconds observed since the last outage, by camera, video and model. Joined files have no video."""
 
     def add(self, frame: FrameResults) -> None:
         """Take a frame. Those of each recording and model come in order.
@@ -156,45 +250,32 @@ class RecordingCounts:
         Raises:
             FailedPreconditionError: the frame has no clock time.
         """
+        camera = frame.camera
+        self._sums.include(camera, self._regions)
         for result in frame.results:
             counts = getattr(result.outcome, "counts", None)
             if counts is None:
-                self._previous.pop((frame.video, result.model), None)
-                self._previous.pop(("", result.model), None)
+                self._end_span(camera, frame.video, result.model)
+                self._end_span(camera, "", result.model)
                 continue
             if frame.time is None:
-                raise FailedPreconditionError(
-                    f"{frame.video} has no clock time; submit it with --layout or --start-time, or with "
-                    "--one-recording or --time-zone if its name or metadata has the time"
-                )
-            key = (frame.video if frame.recording_seconds is None else "", result.model)
-            end = round(frame.time.timestamp() * _MICRO)
-            previous = None if frame.gap_seconds else min(self._previous.get(key, end), end)
-            self._previous[key] = end
-            observe(self._part, self._calendar.step, self._own[result.model], previous, end)
+                raise no_clock_time(frame.video)
+            key = (camera, frame.video if frame.recording_seconds is None else "", result.model)
+            time = round(frame.time.timestamp() * MICRO)
+            start, end = self._spans.get(key, (time, time))
+            if frame.gap_seconds or not 0 <= time - end <= MAX_INTERVAL:
+                self._end_span(*key)
+                start = time
+            self._spans[key] = start, time
             for event in counts.events:
-                add_event(self._part(end // _MICRO), self._regions, result.model, event.to_proto())
+                add_event(self._sums.part(camera, time // MICRO), self._regions, result.model, event.to_proto())
 
     def history(self) -> CountHistory:
-        """Return the periods from the first frame to the last.
+        """Return the periods after the last frame, as `PeriodSums.history` does."""
+        for key in list(self._spans):
+            self._end_span(*key)
+        return self._sums.history()
 
-        Raises:
-            FailedPreconditionError: they are too far apart.
-        """
-        response, step = ListCountsResponse(), self._calendar.step
-        if self._parts:
-            start, last = self._calendar.start_of(min(self._parts)), max(self._parts)
-            if last - start > _MAX_PARTS * step:
-                raise FailedPreconditionError(
-                    f"the files span {(last - start) // 86400} days; accepted: {_MAX_PARTS * step // 86400}"
-                )
-            while start <= last:
-                period = self._calendar.period(start, self._regions)
-                for time in range(start, period.end_time.seconds, step):
-                    add_part(period, self._parts.get(time) or CountPeriod())
-                response.periods.append(period)
-                start = period.end_time.seconds
-        return CountHistory.from_proto([response])
-
-    def _part(self, time: int) -> CountPeriod:
-        return self._parts.setdefault(time - time % self._calendar.step, CountPeriod())
+    def _end_span(self, camera: str, video: str, model: str) -> None:
+        if span := self._spans.pop((camera, video, model), None):
+            self._sums.observe(camera, self._own[model], *span)

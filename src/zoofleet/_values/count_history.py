@@ -1,4 +1,4 @@
-"""A camera's counts per minute, hour or day."""
+"""Counts per minute, hour or day."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ class RegionCounts:
         model: the task's model if several tasks used this name, otherwise empty.
         observed_seconds: how long it was observed. Less than the period during outages, and before it was added.
         categories: the counts of each category that has events.
+        camera: in a job or an output, the camera that `Recording.layout` names. Otherwise empty.
     """
 
     name: str
@@ -46,6 +47,7 @@ class RegionCounts:
     model: str
     observed_seconds: float
     categories: tuple[CategoryCount, ...]
+    camera: str = ""
 
     @property
     def in_count(self) -> int:
@@ -79,7 +81,8 @@ class CountPeriod:
     Attributes:
         start_time: its start, with the time zone's offset at that time.
         end_time: its exclusive end, with the same offset.
-        regions: the camera's current lines and zones, and those that it had in this period.
+        regions: the camera's current lines and zones, and those that it had in this period. In a job or an
+            output, those of all cameras.
     """
 
     start_time: datetime
@@ -101,7 +104,7 @@ class CountPeriod:
 
 @dataclass(frozen=True, slots=True)
 class CountHistory:
-    """A camera's counts over time.
+    """The counts of a camera, a job or an output over time.
 
     Attributes:
         periods: consecutive periods, oldest first. None lies before the camera was added, or in the future.

@@ -65,6 +65,7 @@ class Row:
     photos_per_core: int
     is_large: bool = False
     is_cold: bool = False
+    is_sharded: bool = False
 
 
 ROWS = {
@@ -80,6 +81,7 @@ ROWS = {
     "retinanet-cold": Row("RetinaNet", DETECTOR, 6, is_cold=True),
     "yolo-web": Row("YOLO11n, web", YOLO, 16),
     "empty-web": Row("Empty model, web", EMPTY, 250),
+    "empty-shards": Row("Empty model, shards to Parquet", EMPTY, 250, is_sharded=True),
 }
 ENTRANTS = {EMPTY: (DEFAULT, RAY, DAFT), YOLO: (FAST, DEFAULT, SCRIPT, OPENVINO), DETECTOR: NAMES[:-1]}
 """The contestants of the models that not all of them run."""
@@ -182,14 +184,17 @@ def measure(
 ) -> dict[str, Any]:
     """Warm up the contestants, size their jobs, and run the rounds."""
     folders, rounds, records = {}, {name: [] for name in contestants}, {}
+    write = inputs.shards_of if row.is_sharded else inputs.folder_of
     for name, contestant in contestants.items():
         copies = 1
-        if name != COLD:
+        if row.is_sharded:
+            contestant.run(write(photos, 1, work / "1"))
+        elif name != COLD:
             contestant.run(first_part(photos[:CORES] if row.is_cold else photos, work / "part"))
         if not row.is_cold and row.model != DETECTOR:  # other jobs are long enough already
-            trial, _ = contestant.run(inputs.folder_of(photos, 1, work / "1"))
+            trial, _ = contestant.run(write(photos, 1, work / "1"))
             copies = max(1, round(arguments.seconds / trial.seconds))
-        folders[name] = inputs.folder_of(photos, copies, work / str(copies))
+        folders[name] = write(photos, copies, work / str(copies))
     os.sync()  # or the kernel would write the copies during a measurement
     for number in range(arguments.rounds):
         for name in list(contestants)[:: -1 if number % 2 else 1]:

@@ -17,8 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+import pyarrow.parquet as pq
 from benchmarks.harness.cluster import process
-from benchmarks.headline.protocol import Record
+from benchmarks.headline.inputs import names_in
+from benchmarks.headline.protocol import Record, shards_in
 
 from zoofleet._local import child
 
@@ -138,9 +140,11 @@ class Command:
 
 def _records(out: Path, folder: Path, log: Path) -> list[Record]:
     """Return a job's results in the order of its photos, which must have exactly one each."""
-    lines = (out / "results.jsonl").read_text().splitlines()
-    records = dict(_named(json.loads(line)) for line in lines)
-    names = sorted(path.name for path in folder.iterdir())
+    if shards_in(folder):
+        lines = pq.read_table(list(out.glob("*.parquet"))).to_pylist()
+    else:
+        lines = [json.loads(line) for line in (out / "results.jsonl").read_text().splitlines()]
+    records, names = dict(map(_named, lines)), names_in(folder)
     if len(lines) != len(names) or sorted(records) != names:
         raise SystemExit(f"{log.stem} wrote {len(lines)} results for {len(names)} photos")
     return [records[name] for name in names]
@@ -159,7 +163,7 @@ def _machine_seconds() -> float:
 
 def _named(line: dict[str, Any]) -> tuple[str, Record]:
     """Return the photo's name and the result, from a line of a peer or of `zoofleet submit`."""
-    return Path(line.get("path") or line["item"]).name, line
+    return Path(line.get("path") or line["item"]).stem, line
 
 
 def _failure(log: Path) -> SystemExit:

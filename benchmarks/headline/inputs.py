@@ -5,15 +5,17 @@ from __future__ import annotations
 import hashlib
 import shutil
 import subprocess
+import tarfile
 from collections.abc import Sequence
 from itertools import cycle, islice, product
 from pathlib import Path
 
-from benchmarks.headline.protocol import DETECTOR
+from benchmarks.headline.protocol import CORES, DETECTOR, shards_in
 from PIL import Image, ImageOps
 
 TILE = (500, 375)
 TILES_PER_SIDE = 8
+SHARDS = 2 * CORES
 
 
 def mosaics(photos: Sequence[Path], count: int, cache: Path) -> list[Path]:
@@ -37,9 +39,34 @@ def folder_of(photos: Sequence[Path], copies: int, folder: Path) -> Path:
     """Make a folder that has each photo `copies` times, unless it exists. Names start with the copy's number."""
     if not folder.exists():
         folder.mkdir(parents=True)
-        for copy, (index, photo) in product(range(copies), enumerate(photos)):
-            shutil.copyfile(photo, folder / f"{copy:03}-{index:04}.jpg")
+        for name, photo in _copies(photos, copies):
+            shutil.copyfile(photo, folder / name)
     return folder
+
+
+def shards_of(photos: Sequence[Path], copies: int, folder: Path) -> Path:
+    """Like `folder_of`, but the files are in WebDataset shards of equal length."""
+    if not folder.exists():
+        folder.mkdir(parents=True)
+        files = _copies(photos, copies)
+        for number in range(min(SHARDS, len(files))):
+            with tarfile.open(folder / f"{number}.tar", "w", format=tarfile.USTAR_FORMAT, dereference=True) as shard:
+                for name, photo in files[number::SHARDS]:
+                    shard.add(photo, name)
+    return folder
+
+
+def _copies(photos: Sequence[Path], copies: int) -> list[tuple[str, Path]]:
+    return [(f"{copy:03}-{index:04}.jpg", photo) for copy in range(copies) for index, photo in enumerate(photos)]
+
+
+def names_in(folder: Path) -> list[str]:
+    """Return the sorted names, without suffixes, of the photos in a folder or its shards."""
+    names = [path.name for path in folder.glob("*.jpg")]
+    for path in shards_in(folder):
+        with tarfile.open(path) as shard:
+            names += shard.getnames()
+    return sorted(Path(name).stem for name in names)
 
 
 def export(weights: Path, peers_python: Path) -> None:

@@ -20,6 +20,11 @@ Record = dict[str, Any]
 """The result for one photo: `labels` and `scores`, best first, and a detector's `boxes`."""
 
 
+def shards_in(folder: Path) -> list[str]:
+    """Return a folder's tar shards. A job of shards writes Parquet, and a job of photos JSON Lines."""
+    return sorted(map(str, folder.glob("*.tar")))
+
+
 def serve(job: Callable[..., None]) -> None:
     """Call `job` with each JSON line of stdin as its arguments, and print an empty line when it has returned."""
     with os.fdopen(os.dup(1), "wb", buffering=0) as replies:
@@ -29,10 +34,21 @@ def serve(job: Callable[..., None]) -> None:
             replies.write(b"\n")
 
 
-def serve_peer(predict: Callable[[Path, Path], Iterable[Record]]) -> None:
-    """Serve jobs with a function from a weights file and a folder to records, which name their photo in `path`."""
+def serve_peer(
+    predict: Callable[[Path, Path], Iterable[Record]],
+    predict_shards: Callable[[Path, list[str], str], None] | None = None,
+) -> None:
+    """Serve a peer's jobs. Its records name their photo in `path`.
+
+    Args:
+        predict: returns the records for a weights file and a folder of photos.
+        predict_shards: writes those for a weights file and shards into a folder, as Parquet.
+    """
 
     def job(weights: str, folder: str, out: str) -> None:
+        if predict_shards and (shards := shards_in(Path(folder))):
+            predict_shards(Path(weights), shards, out)
+            return
         with (Path(out) / "results.jsonl").open("w") as file:
             file.writelines(json.dumps(record) + "\n" for record in predict(Path(weights), Path(folder)))
 

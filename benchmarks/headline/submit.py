@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import sys
+from pathlib import Path
 
-from benchmarks.headline.protocol import serve
+from benchmarks.headline.protocol import serve, shards_in
 
 from zoofleet._cli import app
 
 
 def job(folder: str, out: str, options: list[str]) -> None:
-    sys.argv = ["zoofleet", "submit", folder, "--out", out, "--no-annotate", *options]
+    if shards_in(Path(folder)):
+        places = ["--manifest", f"{folder}/*.tar", "--output-uri", out, "--output-format", "parquet"]
+    else:
+        places = [folder, "--out", out, "--no-annotate"]
+    sys.argv = ["zoofleet", "submit", *places, *options]
     try:
         app()
     except SystemExit as ended:

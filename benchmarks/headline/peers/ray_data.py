@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import ray
 from benchmarks.headline.protocol import CORES, Record, serve_peer
 
@@ -29,7 +30,20 @@ def predict(weights: Path, folder: Path) -> Iterator[Record]:
         yield {"path": row["path"], **json.loads(row["record"])}
 
 
+def infer_samples(block: pa.Table, weights: Path) -> pa.Table:
+    from benchmarks.headline.peers.torch_model import load
+
+    records = load(weights).predict_encoded(block["jpg"].to_pylist())
+    return pa.Table.from_pylist(records).append_column("path", block["__key__"])
+
+
+def predict_shards(weights: Path, shards: list[str], out: str) -> None:
+    # The default decoder would put whole decoded photos into the blocks.
+    samples = ray.data.read_webdataset(shards, decoder=None, override_num_blocks=len(shards))
+    samples.map_batches(infer_samples, batch_size=None, batch_format="pyarrow", fn_args=(weights,)).write_parquet(out)
+
+
 if __name__ == "__main__":
     ray.init(address="local", num_cpus=CORES, include_dashboard=False, _node_ip_address="127.0.0.1")
     ray.data.DataContext.get_current().enable_progress_bars = False
-    serve_peer(predict)
+    serve_peer(predict, predict_shards)

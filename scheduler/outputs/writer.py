@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Final
 
@@ -56,6 +56,7 @@ class OutputWriter:
     def __init__(self, queue: Queue, store: Store, config: SchedulerConfig) -> None:
         self._config = config
         self._queue = queue
+        self._store = store
         self._storage = Storage(config.output_prefixes)
         self._videos = FollowedJobs(queue)
         self._lock = min(_LOCK, config.lease)
@@ -64,16 +65,21 @@ class OutputWriter:
 
     async def run(self) -> None:
         """Write one part after the other until cancelled. Call it `PARALLEL` times."""
-        while True:
-            try:
-                while (claim := await self._progress.claim()) is not None:
-                    async with self._renewing(claim):
-                        await self._go_on(claim)
-            except JobNotFoundError:
-                continue  # deleted meanwhile
-            except ZoofleetError as error:
-                _log.warning("cannot write outputs: %s", error)
-            await asyncio.sleep(self._pause)
+        wake = asyncio.Event()
+        with self._store.listening("output", lambda _: wake.set()):
+            while True:
+                wake.clear()
+                try:
+                    while (claim := await self._progress.claim()) is not None:
+                        async with self._renewing(claim):
+                            await self._go_on(claim)
+                except JobNotFoundError:
+                    continue  # deleted meanwhile
+                except ZoofleetError as error:
+                    _log.warning("cannot write outputs: %s", error)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._pause):
+                        await wake.wait()
 
     async def _go_on(self, claim: Claim) -> None:
         """Write the next part of an output, or its manifest, or find that there is nothing to write yet."""

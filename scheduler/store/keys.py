@@ -223,7 +223,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
 
     events              channel "work"; "expand"; "job {j}" changed; "start {j}": it runs, which readers of its results
                                 need not know; "cancel {j}"; "failed {j}"; "worker {w}" changed;
-                                "look {t}": somebody looks at
+                                "output": one is due; "look {t}": somebody looks at
                                 the status page; "streams": a lease of one was released
 
 What a sweep deletes by its index (endings, uploads) also has an expiry of its own an hour later, should there be no

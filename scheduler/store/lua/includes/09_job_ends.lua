@@ -42,6 +42,22 @@ local function has_output_to_come(job)
   return rule and not ended
 end
 
+-- Added to the time in `outputs` of a job with a + in a queued name. Older schedulers then never find it due: they would
+-- write its parts without the fields that they do not know.
+local EXTENDED_OUTPUT = 1e14
+
+-- Sets the time from which a replica may claim a job's output.
+local function schedule_output(job, time)
+  local name, offset = key('job', job), 0
+  for task = 0, redis.call('HGET', name, 'tasks') - 1 do
+    if string.find(redis.call('HGET', name, 'model:' .. task) or '', '+', 1, true) then
+      offset = EXTENDED_OUTPUT
+    end
+  end
+  local newer = level_offset(redis.call('HGET', name, 'level'))
+  redis.call('ZADD', key('outputs'), whole(time + (newer > 0 and EXTENDED_OUTPUT + newer or offset)), job)
+end
+
 -- Ends a job: its entries, leases and items go at once, and the rest expires.
 --
 -- added  bytes of results that were not counted yet
@@ -72,6 +88,10 @@ local function finish(job, state, added)
   redis.call('SREM', key('tenant', tenant, 'active'), job)
   if not has_output_to_come(job) then
     expire_job(job, now)
+  elseif redis.call('HEXISTS', name, 'output:token') == 0 and redis.call('HEXISTS', name, 'output:error') == 0 then
+    -- The last part is due at once, unless the output's time is a writer's lock or a backoff.
+    schedule_output(job, now)
+    tell('output')
   end
   if state == FAILED then
     tell('failed ' .. job)

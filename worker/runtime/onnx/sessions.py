@@ -14,6 +14,7 @@ from typing import Any, Final
 import numpy as np
 
 from zoofleet.worker.runtime.device.openvino_cpu import CompiledGraph
+from zoofleet.worker.runtime.onnx.yolo_softmax import expand_softmax
 
 __all__ = ["CUDA", "CpuSession", "CudaSession", "OpenVinoSession", "Session", "cause_of", "is_unsupported"]
 
@@ -91,7 +92,7 @@ class CpuSession:
     """
 
     def __init__(self, graph: bytes, threads: int) -> None:
-        self._session = _session(graph, threads)
+        self._session = _session(expand_softmax(graph), threads)
         (self._input,) = self._session.get_inputs()
         self.dtype = "float16" if self._input.type == "tensor(float16)" else "float32"
         self.clock = time.thread_time if threads == 1 else time.perf_counter

@@ -422,6 +422,8 @@ async def stopped_outputs(cluster: Cluster) -> AsyncIterator[None]:
     """Keep all replicas from writing, as if each output was held by one that is slow."""
     name = f"{keys.ROOT}:outputs"
     members = await cluster.store.call("ZRANGE", name, 0, -1)
+    for member in members:
+        await cluster.store.call("HSET", keys.job(member.decode()), "output:token", 1)
     later = 2**50
     await cluster.store.call("ZADD", name, *(field for member in members for field in (later, member)))
     yield

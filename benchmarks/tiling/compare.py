@@ -24,7 +24,7 @@ from demo.world import Scene, scene
 from PIL import Image
 
 from zoofleet import AsyncClient
-from zoofleet._tracking.motion import iou
+from zoofleet._tracking.geometry import iou
 
 DETECTOR: Final = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
 BLOCK: Final = 1000
@@ -63,7 +63,8 @@ def draw(path: Path, seed: int, width: int, height: int, count: int) -> tuple[An
 
 def count_right(truth: tuple[Any, Any], boxes: Any, labels: Any) -> int:
     """Return the number of objects that were found. They do not overlap, so no box is right for two."""
-    same = (iou(truth[0], np.reshape(boxes, (-1, 4))) >= 0.5) & (truth[1][:, None] == np.array(labels))
+    overlaps = np.reshape([iou(true, box) for true in truth[0] for box in boxes], (len(truth[0]), len(boxes)))
+    same = (overlaps >= 0.5) & (truth[1][:, None] == np.array(labels))
     return int(same.any(axis=1).sum())
 
 

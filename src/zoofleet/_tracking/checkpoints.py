@@ -12,12 +12,11 @@ from typing import Final
 
 import numpy as np
 
-from zoofleet._tracking.motion import Motion
-from zoofleet._tracking.tracker import Track
+from zoofleet._tracking.tracker import Track, Tracker
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["MAX_TRACKS", "check_exact", "exact_track", "places_in", "restored_track", "resumed_track", "saved_track"]
+__all__ = ["MAX_TRACKS", "check_exact", "exact_tracks", "places_in", "restore_tracks", "resume_tracks", "saved_tracks"]
 
 MAX_TRACKS: Final = 1000
 """Maximum tracks of one task in a live source's checkpoint."""
@@ -28,47 +27,77 @@ _MAX_EXACT_LOG_SIDE: Final = 100
 """Above that of any box of 32-bit floats."""
 
 
-def saved_track(track: Track, time: float) -> vision_pb2.TrackState:
-    """Return a track's state, with times relative to the frame at `time`."""
+def saved_tracks(tracker: Tracker, time: float) -> list[vision_pb2.TrackState]:
+    """Return the states of the confirmed tracks, with times relative to the frame at `time`."""
+    tracks = zip(tracker.tracks, _motions(tracker), strict=True)
+    return [_saved_track(track, motion, time) for track, motion in tracks if track.track_id]
+
+
+def restore_tracks(tracker: Tracker, saved: Sequence[vision_pb2.TrackState]) -> None:
+    """Give a tracker the tracks of a checkpoint that was made at time 0.
+
+    Raises:
+        InvalidArgumentError: no worker wrote these states.
+    """
+    tracker.tracks = list(map(_restored_track, saved))
+    _set_filters(tracker, [each.motion[:] for each in saved], [[0.0, 0.0]] * len(saved))
+
+
+def exact_tracks(tracker: Tracker) -> list[vision_pb2.TrackState]:
+    """Return the whole state of every track."""
+    return list(map(_exact_track, tracker.tracks, _motions(tracker), tracker.filters.surprises.T.tolist()))
+
+
+def resume_tracks(tracker: Tracker, saved: Sequence[vision_pb2.TrackState]) -> None:
+    """Give a tracker the tracks of a checkpoint that `check_exact` has accepted."""
+    tracker.tracks = list(map(_resumed_track, saved))
+    surprises = [each.exact.surprise[:] or [math.nan, math.nan] for each in saved]
+    _set_filters(tracker, [each.exact.motion[:] for each in saved], surprises)
+
+
+def _motions(tracker: Tracker) -> list[list[float]]:
+    motions: list[list[float]] = tracker.filters.states.reshape(20, -1).T.tolist()
+    return motions
+
+
+def _set_filters(tracker: Tracker, motions: list[list[float]], surprises: list[list[float]]) -> None:
+    tracker.filters.states = np.array(motions).T.reshape(5, 4, -1).copy()
+    tracker.filters.surprises = np.array(surprises).T.reshape(2, -1).copy()
+
+
+def _saved_track(track: Track, motion: list[float], time: float) -> vision_pb2.TrackState:
     return vision_pb2.TrackState(
         track_id=track.track_id,
-        motion=track.motion.state.ravel().tolist(),
+        motion=motion,
         labels=sorted(track.labels),
         unseen_seconds=time - track.seen,
         missed_count=track.missed,
         hit_count=track.hits,
-        rest_box=track.rest.tolist(),
+        rest_box=track.rest,
         rest_seconds=min(track.seen - track.rest_time, _MAX_REST_SECONDS),
     )
 
 
-def restored_track(saved: vision_pb2.TrackState) -> Track:
-    """Return a track whose checkpoint was made at time 0.
-
-    Raises:
-        InvalidArgumentError: no worker wrote this state.
-    """
+def _restored_track(saved: vision_pb2.TrackState) -> Track:
     numbers = np.array([*saved.motion, *saved.rest_box, saved.unseen_seconds, saved.rest_seconds])
     is_whole = (len(saved.motion), len(saved.rest_box)) == (20, 4) and saved.track_id and saved.hit_count
     if not (is_whole and np.isfinite(numbers).all() and max(map(abs, saved.motion[2:4])) < _MAX_LOG_SIDE):
         raise InvalidArgumentError(f"track {saved.track_id} of resume_from is damaged; accepted: a frame's checkpoint")
     seen = -saved.unseen_seconds
-    motion = Motion(numbers[:20].reshape(5, 4), (0.0, 0.0))
     rest_time, counts = seen - saved.rest_seconds, (saved.missed_count, saved.hit_count)
-    return Track(motion, set(saved.labels), seen, numbers[20:24], rest_time, saved.track_id, *counts)
+    return Track(set(saved.labels), seen, saved.rest_box[:], rest_time, saved.track_id, *counts)
 
 
-def exact_track(track: Track) -> vision_pb2.TrackState:
-    """Return a track's whole state."""
+def _exact_track(track: Track, motion: list[float], surprise: list[float]) -> vision_pb2.TrackState:
     return vision_pb2.TrackState(
         track_id=track.track_id,
         labels=sorted(track.labels),
         missed_count=track.missed,
         hit_count=track.hits,
         exact=vision_pb2.TrackState.Exact(
-            motion=track.motion.state.ravel().tolist(),
-            surprise=track.motion.surprise,
-            rest_box=track.rest.tolist(),
+            motion=motion,
+            surprise=None if math.isnan(surprise[0]) else surprise,
+            rest_box=track.rest,
             rest_time_seconds=track.rest_time,
             seen_time_seconds=track.seen,
             appearance=None if track.appearance is None else track.appearance.tolist(),
@@ -76,14 +105,12 @@ def exact_track(track: Track) -> vision_pb2.TrackState:
     )
 
 
-def resumed_track(saved: vision_pb2.TrackState) -> Track:
-    """Return a track of a checkpoint that `check_exact` has accepted."""
+def _resumed_track(saved: vision_pb2.TrackState) -> Track:
     exact = saved.exact
     return Track(
-        motion=Motion(np.array(exact.motion).reshape(5, 4), exact.surprise[:] or None),
         labels=set(saved.labels),
         seen=exact.seen_time_seconds,
-        rest=np.array(exact.rest_box),
+        rest=exact.rest_box[:],
         rest_time=exact.rest_time_seconds,
         track_id=saved.track_id,
         missed=saved.missed_count,

@@ -7,20 +7,16 @@ it is a margin beyond a line or a zone's border (hysteresis).
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
-from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, TypeAlias
 
-import numpy as np
-import numpy.typing as npt
-
+from zoofleet._tracking.geometry import Polygon, Segment, polygon_of, position_of
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["Counter", "Sighting", "are_inside"]
-
-_Point = tuple[float, float]
+__all__ = ["Counter", "Sighting"]
 
 _MARGIN: Final = 0.25
 """The margin as a fraction of the box's shorter side."""
@@ -41,14 +37,8 @@ _MAX_REPAIRS: Final = 100
 """Maximum events per frame and total that settle visits of which a checkpoint had only the count."""
 
 
-class Sighting(NamedTuple):
-    """A track's box (x0, y0, x1, y1 in pixels) at a time in seconds."""
-
-    track_id: int
-    category: str
-    score: float
-    box: Sequence[float]
-    time: float
+Sighting: TypeAlias = tuple[int, float, str, float, Sequence[float]]
+"""A track's id, a time in seconds, and its category, score and box (x0, y0, x1, y1 in pixels) at that time."""
 
 
 @dataclass(slots=True)
@@ -79,6 +69,7 @@ class _Visit:
         first: when the stay began, in seconds.
         last: when it was last seen within the border.
         frames: consecutive frames within the border.
+        measured: the last position whose depth in the zone was computed, and that depth.
     """
 
     inside: bool = False
@@ -87,12 +78,14 @@ class _Visit:
     first: float = 0.0
     last: float = 0.0
     frames: int = 0
+    measured: tuple[float, float, float] = (0.0, 0.0, 0.0)
 
 
 @dataclass(slots=True)
 class _Object:
     """A track's scores by category, and its state for each line and zone by name."""
 
+    track_id: int
     votes: dict[str, float] = field(default_factory=dict)
     visits: dict[str, _Visit] = field(default_factory=dict)
     sides: dict[str, _Side] = field(default_factory=dict)
@@ -114,11 +107,16 @@ class Counter:
     """
 
     def __init__(self, options: vision_pb2.VideoTaskOptions) -> None:
-        self._lines = {line.name: _ends(line) for line in options.lines}
-        self._zones = {zone.name: _corners(zone) for zone in options.zones}
+        self._lines = {line.name: line for line in options.lines}
+        self._zones = {zone.name: zone for zone in options.zones}
+        self._size = (0, 0)
+        self._segments: list[tuple[str, Segment]] = []
+        self._polygons: list[tuple[str, Polygon]] = []
         self._is_centered = options.center_anchor
         self._crossings: dict[tuple[str, str], vision_pb2.LineCount] = {}
         self._stays: dict[tuple[str, str], vision_pb2.ZoneCount] = {}
+        self._occupants: dict[tuple[str, str], list[float]] = defaultdict(list)
+        """When the current stays began, by zone and category."""
         self._objects: dict[int, _Object] = {}
         self._events: list[vision_pb2.CountEvent] = []
         self._time = 0.0
@@ -128,7 +126,7 @@ class Counter:
 
     def save(self, track: vision_pb2.TrackState, time: float) -> None:
         """Add an object's state to its track, with times relative to `time`."""
-        found, is_exact = self._objects.get(track.track_id, _Object()), track.HasField("exact")
+        found, is_exact = self._objects.get(track.track_id, _Object(0)), track.HasField("exact")
         track.votes.update(found.votes)
         for name, side in found.sides.items():
             kept = track.sides[name]
@@ -158,11 +156,12 @@ class Counter:
             self._time, self.resuming_until = state.exact.time_seconds, state.exact.resuming_until_seconds
         # An object has not crossed a line that was moved past it. Another anchor moves each object likewise.
         lines = state.lines if state.center_anchor == self._is_centered else []
-        unmoved = {line.name for line in lines if self._lines.get(line.name) == _ends(line)}
+        unmoved = {
+            line.name for line in lines if line.name in self._lines and _ends(self._lines[line.name]) == _ends(line)
+        }
         for track in tracks:
-            # The order of visits is that of their exits.
-            found = _Object(dict(track.votes), {name: _Visit() for name in self._zones})
-            self._objects[track.track_id] = found
+            found = self._add_object(track.track_id)
+            found.votes.update(track.votes)
             for name in unmoved & track.sides.keys():
                 side = track.sides[name]
                 inner = side.inner if side.HasField("inner") else None
@@ -172,11 +171,13 @@ class Counter:
                 if (frames := visit.pending_frame_count) or (name, visit.category) in self._stays:
                     times = 0 - visit.first_seconds, 0 - visit.last_seconds  # never -0.0
                     found.visits[name] = _Visit(not frames, visit.category, visit.after_gap, *times, frames)
+                    if not frames:
+                        self._occupants[name, visit.category].append(times[0])
 
     def update(
-        self, sightings: Sequence[Sighting], alive: Container[int], size: tuple[int, int], time: float, *, had_gap: bool
-    ) -> vision_pb2.Counts:
-        """Take the next frame, and return its events with the totals.
+        self, sightings: Sequence[Sighting], alive: set[int], size: tuple[int, int], time: float, *, had_gap: bool
+    ) -> list[vision_pb2.CountEvent]:
+        """Take the next frame, and return its events.
 
         Args:
             sightings: the boxes of tracks since the last frame, oldest first.
@@ -186,9 +187,59 @@ class Counter:
             had_gap: whether the frame comes after a gap in the video.
         """
         self._time, self._events = time, []
-        self._is_restored = self._is_restored and self._settle()
+        was_restored = self._is_restored
+        self._is_restored = was_restored and self._settle()
         if self._is_restored or had_gap:
             self.resuming_until = time + _RESUME_SECONDS
+        if was_restored or had_gap or not alive.issuperset(self._objects):
+            self._end_visits(alive, had_gap=had_gap)
+        if size != self._size:
+            self._resize(size)
+        for track_id, seen, category, score, box in sightings:
+            found = self._objects.get(track_id) or self._add_object(track_id)
+            found.votes[category] = found.votes.get(category, 0.0) + score
+            x, y = position_of(box, self._is_centered)
+            margin = _margin(box)
+            for name, segment in self._segments:
+                self._cross(name, segment, found, x, y, margin)
+            for name, polygon in self._polygons:
+                visit = found.visits[name]
+                # Until an object may have come within its margin of the border, an earlier depth has the same effect.
+                x0, y0, depth = visit.measured
+                if abs(x - x0) + abs(y - y0) + margin + 1.0 > abs(depth):
+                    depth = polygon.depth(x, y)
+                    visit.measured = x, y, depth
+                if depth >= 0.0 or visit.inside or visit.frames:
+                    self._visit(name, found, seen, depth, margin, polygon.reachable)
+        return self._events
+
+    def add_totals(self, counts: vision_pb2.Counts) -> None:
+        """Add the totals after the last frame to a message."""
+        self._count_occupants()
+        counts.lines.extend([self._crossings[key] for key in sorted(self._crossings)])
+        counts.zones.extend([self._stays[key] for key in sorted(self._stays) if key[0] in self._zones])
+
+    def _count_occupants(self) -> None:
+        for key, stay in self._stays.items():
+            starts = self._occupants[key]
+            stay.occupancy = len(starts)
+            stay.current_dwell_seconds = max(0.0, round(self._time - min(starts), 3)) if starts else 0.0
+
+    def _add_object(self, track_id: int) -> _Object:
+        # The order of visits is that of their exits.
+        found = self._objects[track_id] = _Object(track_id, visits={name: _Visit() for name in self._zones})
+        return found
+
+    def _resize(self, size: tuple[int, int]) -> None:
+        self._size = size
+        self._segments = [(name, Segment.of(line, size)) for name, line in self._lines.items()]
+        self._polygons = [(name, polygon_of(zone, size)) for name, zone in self._zones.items()]
+        for each in self._objects.values():
+            for visit in each.visits.values():
+                visit.measured = (0.0, 0.0, 0.0)
+
+    def _end_visits(self, alive: set[int], *, had_gap: bool) -> None:
+        """End the visits of ended tracks and removed zones, and mark those that include a gap."""
         for track_id, each in list(self._objects.items()):
             for name, visit in each.visits.items():
                 visit.after_gap |= visit.inside and (had_gap or name not in self._zones)
@@ -196,40 +247,10 @@ class Counter:
                     self._exit(name, track_id, visit)
             if track_id not in alive:
                 del self._objects[track_id]
-        boxes = np.array([sighting.box for sighting in sightings]).reshape(-1, 4)
-        positions = _positions(boxes, self._is_centered)
-        margins = np.maximum(_MARGIN * (boxes[:, 2:] - boxes[:, :2]).min(axis=1), _MIN_MARGIN_PIXELS).tolist()
-        zones = [(name, _polygon(corners, size)) for name, corners in self._zones.items()]
-        depths = [(name, zone.depths(positions), zone.reachable) for name, zone in zones]
-        for index, (sighting, position) in enumerate(zip(sightings, positions.tolist(), strict=True)):
-            found = self._objects.get(sighting.track_id) or self._objects.setdefault(sighting.track_id, _Object())
-            found.votes[sighting.category] = found.votes.get(sighting.category, 0.0) + sighting.score
-            for name in self._lines:
-                self._cross(name, sighting, position, margins[index], size)
-            for name, values, reachable in depths:
-                self._visit(name, sighting, values[index], margins[index], reachable)
-        counts = self.totals()
-        counts.events.extend(self._events)
-        return counts
-
-    def totals(self) -> vision_pb2.Counts:
-        """Return the totals after the last frame, without events."""
-        for stay in self._stays.values():
-            stay.occupancy, stay.current_dwell_seconds = 0, 0.0
-        for each in self._objects.values():
-            for name, visit in each.visits.items():
-                if visit.inside:
-                    stay = self._stays[name, visit.category]
-                    stay.occupancy += 1
-                    stay.current_dwell_seconds = max(stay.current_dwell_seconds, round(self._time - visit.first, 3))
-        return vision_pb2.Counts(
-            lines=[self._crossings[key] for key in sorted(self._crossings)],
-            zones=[self._stays[key] for key in sorted(self._stays) if key[0] in self._zones],
-        )
 
     def _settle(self) -> bool:
         """Report the exits and entries that a checkpoint without tracks owes. Return whether there were any."""
-        self.totals()
+        self._count_occupants()
         for (name, category), stay in self._stays.items():
             surplus = stay.enter_count - stay.exit_count - stay.occupancy
             kind = vision_pb2.COUNT_EVENT_TYPE_EXIT if surplus > 0 else vision_pb2.COUNT_EVENT_TYPE_ENTER
@@ -239,23 +260,20 @@ class Counter:
                 self._report(kind, name, 0, category, after_gap=True)
         return bool(self._events)
 
-    def _cross(
-        self, name: str, sighting: Sighting, position: Sequence[float], margin: float, size: tuple[int, int]
-    ) -> None:
-        (x, y), (width, height), (x0, y0, x1, y1) = position, size, self._lines[name]
-        dx, dy = (x1 - x0) * width, (y1 - y0) * height
-        length = math.hypot(dx, dy)
-        across = (dx * (y - y0 * height) - dy * (x - x0 * width)) / length
-        along = (dx * (x - x0 * width) + dy * (y - y0 * height)) / length**2
-        found, inner = self._objects[sighting.track_id], across > 0
+    def _cross(self, name: str, line: Segment, found: _Object, x: float, y: float, margin: float) -> None:
+        dx, dy, length = line.dx, line.dy, line.length
+        across = (dx * (y - line.y) - dy * (x - line.x)) / length
+        along = (dx * (x - line.x) + dy * (y - line.y)) / (length * length)
+        inner = across > 0.0
         if (side := found.sides.get(name)) is None:
             side = found.sides[name] = _Side(across, along, inner if abs(across) > _FIRST_MARGIN * margin else None)
-        if inner != (side.across > 0):
+        if inner != (side.across > 0.0):
             side.between_ends = 0 <= side.along + (along - side.along) * side.across / (side.across - across) <= 1
         side.across, side.along = across, along
         if side.inner == inner:
             return
         # Boxes stop at the frame's edge, so a line near it leaves no room for the whole margin.
+        width, height = self._size
         before, extent, forwards = (y, height, dx > 0) if abs(dx) >= abs(dy) else (x, width, dy < 0)
         room = extent - before if inner == forwards else before
         if abs(across) <= min(margin, max(room, 0.0)):
@@ -266,35 +284,36 @@ class Counter:
             total.in_count += inner
             total.out_count += not inner
             kind = vision_pb2.COUNT_EVENT_TYPE_IN if inner else vision_pb2.COUNT_EVENT_TYPE_OUT
-            self._report(kind, name, sighting.track_id, category)
+            self._report(kind, name, found.track_id, category)
         side.inner = inner
 
-    def _visit(self, name: str, sighting: Sighting, depth: float, margin: float, reachable: float) -> None:
-        found = self._objects[sighting.track_id]
-        visit = found.visits.get(name) or found.visits.setdefault(name, _Visit())
+    def _visit(self, name: str, found: _Object, time: float, depth: float, margin: float, reachable: float) -> None:
+        visit = found.visits[name]
         if depth < 0:
             visit.frames = 0
             if depth < -margin:
-                self._exit(name, sighting.track_id, visit)
+                self._exit(name, found.track_id, visit)
             return
         if not (visit.inside or visit.frames):
-            visit.first, visit.after_gap = sighting.time, sighting.time <= self.resuming_until
+            visit.first, visit.after_gap = time, time <= self.resuming_until
         visit.frames += 1
-        visit.last = sighting.time
+        visit.last = time
+        if visit.inside:
+            return
         settled = visit.frames >= _SETTLE_FRAMES and visit.last - visit.first >= _SETTLE_SECONDS
-        if not visit.inside and (depth > min(margin, reachable) or settled):
+        if depth > min(margin, reachable) or settled:
             visit.inside, category = True, found.category
             visit.category = category
+            self._occupants[name, category].append(visit.first)
             self._stays.setdefault(
                 (name, category), vision_pb2.ZoneCount(name=name, category=category)
             ).enter_count += 1
-            self._report(
-                vision_pb2.COUNT_EVENT_TYPE_ENTER, name, sighting.track_id, category, after_gap=visit.after_gap
-            )
+            self._report(vision_pb2.COUNT_EVENT_TYPE_ENTER, name, found.track_id, category, after_gap=visit.after_gap)
 
     def _exit(self, name: str, track_id: int, visit: _Visit) -> None:
         if visit.inside:
             visit.inside, dwell = False, round(visit.last - visit.first, 3)
+            self._occupants[name, visit.category].remove(visit.first)
             total = self._stays[name, visit.category]
             total.exit_count += 1
             total.total_dwell_seconds = round(total.total_dwell_seconds + dwell, 3)
@@ -309,60 +328,12 @@ class Counter:
         )
 
 
-def are_inside(
-    zone: vision_pb2.Zone, boxes: npt.NDArray[np.float64], size: tuple[int, int], is_centered: bool = False
-) -> list[bool]:
-    """Return which objects are in a polygon, given their boxes (N, 4) and the frame's (W, H) in pixels."""
-    return [depth > 0 for depth in _polygon(_corners(zone), size).depths(_positions(boxes, is_centered))]
-
-
-def _positions(boxes: npt.NDArray[np.float64], is_centered: bool) -> npt.NDArray[np.float64]:
-    centers = (boxes[:, :2] + boxes[:, 2:]) / 2
-    if not is_centered:
-        centers[:, 1] = boxes[:, 3]
-    return centers
+def _margin(box: Sequence[float]) -> float:
+    x0, y0, x1, y1 = box
+    # For two floats, `min` and `max` take several times as long.
+    margin = _MARGIN * (min(y1 - y0, x1 - x0))
+    return max(_MIN_MARGIN_PIXELS, margin)
 
 
 def _ends(line: vision_pb2.Line) -> tuple[float, float, float, float]:
     return line.start.x, line.start.y, line.end.x, line.end.y
-
-
-class _Polygon:
-    """A zone in a frame of (W, H) pixels, given its K corners in fractions of the frame.
-
-    Attributes:
-        reachable: a depth that even a narrow polygon has.
-    """
-
-    def __init__(self, points: Sequence[_Point], size: tuple[int, int]) -> None:
-        corners = np.array(points)
-        self._next = np.roll(np.arange(len(corners)), -1)
-        following = corners[self._next]
-        self._x, self._y = (corners * size).T[..., None]  # (K, 1)
-        self._dx, self._dy = ((following - corners) * size).T[..., None]
-        lengths = np.hypot(self._dx, self._dy)
-        self._squares = np.maximum(lengths**2, 1e-12)
-        self._limits = np.subtract(size, 0.5)
-        # Nothing can flicker across a border that lies on the frame's edge.
-        self._penalties = np.where(((corners == following) & (corners % 1 == 0)).any(axis=1, keepdims=True), np.inf, 0)
-        area = abs((self._x * self._dy - self._y * self._dx).sum()) / 2
-        self.reachable = float(area / lengths.sum() / 2)
-
-    def depths(self, positions: npt.NDArray[np.float64]) -> list[float]:
-        """Return how far positions (N, 2) are inside it, in pixels; negative outside."""
-        within = np.minimum(np.maximum(positions, 0.5), self._limits)
-        x, y, dx, dy = within[:, 0] - self._x, within[:, 1] - self._y, self._dx, self._dy  # (K, N), (K, 1)
-        shares = np.minimum(np.maximum((x * dx + y * dy) / self._squares, 0), 1)
-        distances = np.sqrt(((x - shares * dx) ** 2 + (y - shares * dy) ** 2 + self._penalties).min(axis=0))
-        # The even-odd rule, with a ray to the right.
-        is_above = y < 0
-        crosses = (is_above != is_above[self._next]) & ((dx * y - dy * x > 0) == (dy > 0))
-        depths: list[float] = np.where(np.logical_xor.reduce(crosses), distances, -distances).tolist()
-        return depths
-
-
-_polygon: Final = lru_cache(256)(_Polygon)
-
-
-def _corners(zone: vision_pb2.Zone) -> tuple[_Point, ...]:
-    return tuple((point.x, point.y) for point in zone.points)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from zoofleet._tracking.counting import are_inside
+from zoofleet._tracking.geometry import polygon_of, position_of
 from zoofleet.v1 import vision_pb2
 
 __all__ = ["remove", "remove_ignored"]
@@ -16,9 +16,11 @@ def remove_ignored(found: vision_pb2.Detections, regions: Sequence[vision_pb2.Zo
     """Remove the objects whose position, the bottom center or the center of the box, is in one of the regions."""
     boxes = np.nan_to_num(np.array(found.boxes, np.float64)).reshape(-1, 4)
     size = max(found.width, 1), max(found.height, 1)
-    is_ignored = np.any([are_inside(region, boxes, size, is_centered) for region in regions], axis=0)
-    for place in np.flatnonzero(is_ignored)[::-1].tolist():
-        remove(found, place)
+    polygons = [polygon_of(region, size) for region in regions]
+    for place, box in reversed(list(enumerate(boxes.tolist()))):
+        x, y = position_of(box, is_centered)
+        if any(polygon.contains(x, y) for polygon in polygons):
+            remove(found, place)
 
 
 def remove(found: vision_pb2.Detections, place: int) -> None:

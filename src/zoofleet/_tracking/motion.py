@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["Array", "Motion", "boxes_of", "iou", "log_likelihoods", "measure", "predict", "update"]
+__all__ = ["Array", "Filters", "Indices", "measure"]
 
 Array: TypeAlias = npt.NDArray[np.float64]
+Indices: TypeAlias = npt.NDArray[np.int64]
 
-_BOX_NOISE: Final = np.array([0.1, 0.05, 0.12, 0.05])
-"""Standard deviations of a detection's center, width and height, as fractions of its width or height."""
+_BOX_VARIANCES: Final = np.array([[0.1], [0.05], [0.12], [0.05]]) ** 2
+"""Squared standard deviations of a detection's center, width and height, as fractions of its width or height."""
+
+_LEAST_SPREAD: Final = float(_BOX_VARIANCES.prod())
 
 _LOW_SCORE_NOISE: Final = 2.0
 """A detection's deviations grow by this factor times (1 - score)."""
@@ -42,131 +44,125 @@ _SURPRISE: Final = 2.0
 """Two errors in a row of this many standard deviations in one direction are a maneuver, not noise."""
 
 
-@dataclass(slots=True)
-class Motion:
-    """The state of four independent filters, for center x and y in pixels and the logarithms of width and height.
+class Filters:
+    """Four independent filters for each of T tracks: center x and y in pixels, and the logarithms of width and height.
 
     Attributes:
-        state: (5, 4): values, velocities per second, variances of values, covariances, variances of velocities.
-        surprise: (2,): the center's last error in standard deviations. None before the second box.
+        states: (5, 4, T): values, velocities per second, variances of values, covariances, variances of velocities.
+        surprises: (2, T): the center's last error in standard deviations. NaN before the second box.
     """
 
-    state: Array
-    surprise: Sequence[float] | None = None
+    def __init__(self) -> None:
+        self.states: Array = np.zeros((5, 4, 0))
+        self.surprises: Array = np.zeros((2, 0))
 
-    @classmethod
-    def begin(cls, measured: Array, score: float) -> Motion:
-        """Start at a row of `measure`."""
-        state = np.zeros((5, 4))
-        state[0], state[2] = measured, _noise(measured[:, None], score)[:, 0]
-        state[4, :2] = (_FIRST_SPEED * np.exp(measured[2:].mean())) ** 2
-        return cls(state)
+    def begin(self, measured: Array) -> None:
+        """Add a track for each column of `measure`."""
+        states = np.zeros((5, 4, measured.shape[1]))
+        states[0], states[2] = measured[:4], _noise(np.exp(2 * measured[2:4]), measured[4])
+        states[4, :2] = (_FIRST_SPEED * np.exp((measured[2] + measured[3]) / 2)) ** 2
+        self.states = np.concatenate([self.states, states], axis=2)
+        self.surprises = np.concatenate([self.surprises, np.full_like(measured[:2], np.nan)], axis=1)
+
+    def keep(self, is_kept: Sequence[bool]) -> None:
+        """Remove tracks."""
+        self.states, self.surprises = self.states.compress(is_kept, axis=2), self.surprises.compress(is_kept, axis=1)
 
     def rescale(self, factors: Array) -> None:
         """Multiply x and y by `factors`: (2,)."""
-        self.state[:2, :2] *= factors
-        self.state[2:, :2] *= factors**2
-        self.state[0, 2:] += np.log(factors)
+        self.states[:2, :2] *= factors[:, None]
+        self.states[2:, :2] *= factors[:, None] ** 2
+        self.states[0, 2:] += np.log(factors[:, None])
 
+    def stop(self) -> None:
+        """Set all velocities to zero."""
+        self.states[1] = 0
 
-def measure(boxes: Array) -> Array:
-    """Return center x, center y and the logarithms of width and height of boxes: (N, 4)."""
-    sides = np.maximum(boxes[:, 2:] - boxes[:, :2], 1e-3)
-    return np.concatenate([boxes[:, :2] + sides / 2, np.log(sides)], axis=1)
+    def predict(self, seconds: float) -> None:
+        """Advance by some time."""
+        states = self.states
+        center, velocity, variance, covariance, velocity_variance = _rows(states[:, :2])  # sizes have no velocity
+        area = np.exp(states[0, 2:3] + states[0, 3:]).repeat(2, axis=0)  # the square of the box's size
+        acceleration = seconds * _ACCELERATION**2 * area + seconds * _TURNING**2 * (velocity * velocity)
+        center += velocity * seconds
+        variance += 2 * seconds * covariance + seconds**2 * (velocity_variance + acceleration / 3.0)
+        variance += seconds * _DRIFT**2 * area
+        states[2, 2:] += seconds * _GROWTH**2
+        covariance += seconds * (velocity_variance + acceleration / 2.0)
+        velocity_variance += acceleration
 
-
-def predict(motions: Sequence[Motion], seconds: float) -> None:
-    """Advance filters by some time."""
-    if not motions:
-        return
-    value, velocity, variance, covariance, velocity_variance = states = _stacked(motions)
-    size = np.exp((value[2] + value[3]) / 2)  # the geometric mean of width and height
-    acceleration = np.zeros(value.shape)
-    acceleration[:2] = seconds * ((_ACCELERATION * size) ** 2 + (_TURNING * velocity[:2]) ** 2)
-    value += velocity * seconds
-    variance += 2 * seconds * covariance + seconds**2 * (velocity_variance + acceleration / 3)
-    variance[:2] += seconds * (_DRIFT * size) ** 2
-    variance[2:] += seconds * _GROWTH**2
-    covariance += seconds * (velocity_variance + acceleration / 2)
-    velocity_variance += acceleration
-    _store(motions, states)
-
-
-def update(motions: Sequence[Motion], measured: Array, scores: Array, seconds: Sequence[float]) -> None:
-    """Give each filter its row of `measure`, which comes so many seconds after its previous one."""
-    value, velocity, variance, covariance, velocity_variance = states = _stacked(motions)
-    error, noise = measured.T - value, _noise((measured.T + value) / 2, scores)  # (4, T)
-    surprises = (error[:2] / np.sqrt(variance[:2] + noise[:2])).T.tolist()
-    for place, (motion, surprise) in enumerate(zip(motions, surprises, strict=True)):
-        before, motion.surprise = motion.surprise or surprise, surprise
-        for axis in (0, 1):
-            if abs(now := surprise[axis]) > _SURPRISE and before[axis] * math.copysign(1, now) > _SURPRISE:
-                at, period = (axis, place), 2 * seconds[place]
+    def update(self, tracks: Indices, measured: Array, seconds: Sequence[float]) -> None:
+        """Give some tracks a column of `measure` each, which comes so many seconds after their previous one."""
+        states = self.states.take(tracks, axis=2)
+        value, velocity, variance, covariance, velocity_variance = _rows(states)
+        error, noise = measured[:4] - value, _noise(np.exp(measured[2:4] + value[2:]), measured[4])  # (4, T)
+        surprises = error[:2] / np.sqrt(variance[:2] + noise[:2])
+        axes, places = (np.abs(surprises) > _SURPRISE).nonzero()
+        for axis, place in zip(axes.tolist(), places.tolist(), strict=True):
+            at, before = (axis, place), self.surprises[axis, tracks[place]]
+            if math.isnan(before) or before * math.copysign(1, surprises[at]) > _SURPRISE:
+                period = 2 * seconds[place]
                 variance[at] += error[at] ** 2
                 covariance[at] += error[at] ** 2 / period
                 velocity_variance[at] += (error[at] / period) ** 2
-    total = variance + noise * np.maximum((_DEGREES + error**2 / (variance + noise)) / (_DEGREES + 1), 1)
-    gain, velocity_gain = variance / total, covariance / total
-    value += gain * error
-    velocity += velocity_gain * error
-    velocity_variance -= velocity_gain * covariance
-    states[2:4] *= 1 - gain
-    _store(motions, states)
+        total = variance + noise * np.maximum((_DEGREES + error**2 / (variance + noise)) / (_DEGREES + 1), 1.0)
+        gain, velocity_gain = variance / total, covariance / total
+        value += gain * error
+        velocity += velocity_gain * error
+        velocity_variance -= velocity_gain * covariance
+        remaining = 1.0 - gain
+        variance *= remaining
+        covariance *= remaining
+        self.states[:, :, tracks], self.surprises[:, tracks] = states, surprises
+
+    def box(self, track: int) -> list[float]:
+        """Return a track's x0, y0, x1, y1 in pixels."""
+        x, y, log_width, log_height = self.states[0, :, track].tolist()
+        dx, dy = math.exp(log_width) / 2, math.exp(log_height) / 2
+        return [x - dx, y - dy, x + dx, y + dy]
+
+    def log_likelihoods(self, measured: Array) -> Array:
+        """Return how well each box fits each prediction: (T, N). 0 is an exact box at a certain prediction."""
+        starts = range(0, self.states.shape[2], _BLOCK)
+        return np.concatenate([_log_likelihoods(self.states[:, :, at : at + _BLOCK], measured) for at in starts])
 
 
-def boxes_of(motions: Sequence[Motion]) -> Array:
-    """Return x0, y0, x1, y1 in pixels: (T, 4)."""
-    values = _stacked(motions)[0]
-    center, half = values[:2], np.exp(values[2:]) / 2
-    return np.concatenate([center - half, center + half]).T
+def measure(boxes: Array, scores: Array) -> Array:
+    """Return center x and y, the logarithms of width and height, and the factor of the noise of boxes: (5, N)."""
+    corners = boxes.T.copy()
+    sides = np.maximum(corners[2:] - corners[:2], 1e-3)
+    return np.concatenate([corners[:2] + sides / 2.0, np.log(sides), 1.0 + _LOW_SCORE_NOISE * (1.0 - scores[None])])
 
 
-def log_likelihoods(motions: Sequence[Motion], measured: Array, scores: Array) -> Array:
-    """Return how well each box fits each prediction: (T, N). 0 is an exact box at a certain prediction."""
-    blocks = (_stacked(motions[start : start + _BLOCK]) for start in range(0, len(motions), _BLOCK))
-    return np.concatenate([_log_likelihoods(block, measured, scores) for block in blocks])
+def _rows(states: Array) -> tuple[Array, ...]:
+    return states[0], states[1], states[2], states[3], states[4]  # unpacking an array takes twice as long
 
 
-def _log_likelihoods(states: Array, measured: Array, scores: Array) -> Array:
-    values, variances = states[0, :, :, None], states[2, :, :, None]  # (4, T, 1)
-    boxes = measured.T.copy()[:, None]  # (4, 1, N)
-    least = np.empty((4, states.shape[2], len(scores)))  # the noise of a certain box of the mean size
-    least[:] = (_BOX_NOISE**2)[:, None, None]
-    least[:2] *= np.exp(values[2:]) * np.exp(boxes[2:])
-    total = variances + least * (1 + _LOW_SCORE_NOISE * (1 - scores)) ** 2
+def _log_likelihoods(states: Array, measured: Array) -> Array:
+    # NumPy is much faster on small arrays of one shape than when it broadcasts, so everything becomes (..., T, N).
+    tracks = np.concatenate([states[0], states[2], np.exp(states[0, 2:])])[:, :, None].repeat(measured.shape[1], axis=2)
+    sides = np.exp(measured[2:4])
+    boxes = np.concatenate([measured[:4], _noise(sides, measured[4]), sides])[:, None].repeat(states.shape[2], axis=1)
+    errors, variances = boxes[:4], boxes[4:8]
+    variances[:2] *= tracks[8:]  # the noise is that of a box of the mean size
+    variances += tracks[4:8]
+    errors -= tracks[:4]
+    errors *= errors
+    errors *= 1 / _DEGREES
+    errors += variances
     # The logarithm of a product costs a quarter of the sum of logarithms.
-    errors, spreads = (1 + (boxes - values) ** 2 / total / _DEGREES).prod(axis=0), (total / least).prod(axis=0)
-    likelihoods: Array = ((_DEGREES + 1) * np.log(errors) + np.log(spreads)) / -2
-    return likelihoods
+    spreads, least = _product(variances), tracks[8] * tracks[9] * boxes[8] * boxes[9] * _LEAST_SPREAD
+    likelihoods: Array = (_DEGREES + 1) * np.log(_product(errors) / spreads) + np.log(spreads / least)
+    return likelihoods * -0.5
 
 
-def _stacked(motions: Sequence[Motion]) -> Array:
-    """Return the states of filters: (5, 4, T)."""
-    return np.array([motion.state for motion in motions]).transpose(1, 2, 0).copy()
+def _product(values: Array) -> Array:
+    product: Array = values[0] * values[1] * values[2] * values[3]
+    return product
 
 
-def _store(motions: Sequence[Motion], states: Array) -> None:
-    for motion, state in zip(motions, states.transpose(2, 0, 1).copy(), strict=True):
-        motion.state = state
-
-
-def iou(first: Array, second: Array) -> Array:
-    """Return the intersection over union of two sets of boxes: (N, M)."""
-    rows, columns = first.T.copy()[:, :, None], second.T.copy()[:, None]  # (4, N, 1), (4, 1, M)
-    common = _area(np.minimum(rows[2:], columns[2:]) - np.maximum(rows[:2], columns[:2]))
-    overlaps: Array = common / np.maximum(_area(rows[2:] - rows[:2]) + _area(columns[2:] - columns[:2]) - common, 1e-9)
-    return overlaps
-
-
-def _area(sides: Array) -> Array:
-    sides = np.maximum(sides, 0)
-    area: Array = sides[0] * sides[1]
-    return area
-
-
-def _noise(measured: Array, scores: Array | float) -> Array:
-    """Return the variances of detections: (4, N)."""
-    units = np.ones(measured.shape)
-    units[:2] = np.exp(measured[2:])
-    variances: Array = (units * _BOX_NOISE[:, None] * (1 + _LOW_SCORE_NOISE * (1 - scores))) ** 2
+def _noise(squares: Array, factors: Array) -> Array:
+    """Return the variances of detections: (4, N), given their squared sides: (2, N)."""
+    variances: Array = _BOX_VARIANCES.dot((factors * factors)[None])
+    variances[:2] *= squares
     return variances

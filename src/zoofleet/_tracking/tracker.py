@@ -6,18 +6,20 @@ et al., ECCV 2022), the remaining tracks then take overlapping boxes of low scor
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from functools import cache
+from itertools import compress
+from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 
-from zoofleet._tracking.motion import Array, Motion, boxes_of, iou, log_likelihoods, measure, predict, update
+from zoofleet._tracking.geometry import iou
+from zoofleet._tracking.motion import Array, Filters, Indices, measure
 
 __all__ = ["LOW_SCORE", "Track", "Tracker"]
 
-_Indices: TypeAlias = npt.NDArray[np.int64]
 
 LOW_SCORE: Final = 0.1
 """Minimum score of a box that continues a track."""
@@ -36,6 +38,9 @@ _MIN_IOU: Final = 0.5
 
 _SAME_OBJECT_IOU: Final = 0.75
 """Boxes with different labels that overlap this much are one object."""
+
+_SAME_OBJECT_SHIFT: Final = 1.001 - _SAME_OBJECT_IOU
+"""A box that begins further right than this fraction of another one's width cannot overlap it that much."""
 
 _LOST_SECONDS: Final = 2.0
 _LOST_FRAMES: Final = 2
@@ -60,10 +65,9 @@ class Track:
     """An object that was seen. Times are in seconds.
 
     Attributes:
-        motion: its box and velocity.
         labels: the labels that it has had.
         seen: the time of its last box.
-        rest: (4,): the box where it last came to rest, or began.
+        rest: the box where it last came to rest, or began.
         rest_time: when it did; minus infinity if it has never moved.
         track_id: its id, 0 until it is confirmed.
         missed: frames since its last box.
@@ -71,15 +75,26 @@ class Track:
         appearance: the running mean of its embeddings, of length 1. None without embeddings.
     """
 
-    motion: Motion
     labels: set[int]
     seen: float
-    rest: Array
+    rest: list[float]
     rest_time: float
     track_id: int = 0
     missed: int = 0
     hits: int = 1
     appearance: Array | None = None
+
+
+@dataclass(slots=True)
+class _Frame:
+    """The arguments of `Tracker.update`, with the seconds by which the filters advanced and the result of `measure`."""
+
+    corners: list[list[float]]
+    labels: list[int]
+    embeddings: Array | None
+    time: float
+    step: float
+    measured: Array
 
 
 class Tracker:
@@ -92,6 +107,7 @@ class Tracker:
     Attributes:
         next_id: the next id to assign.
         tracks: the tracks that have not ended.
+        filters: their boxes and velocities, in the same order.
         time: the time of the last frame. None before the first.
         intervals: the seconds between the last few frames.
         confirmed: the box and time at which each track began that the last frame confirmed, by id.
@@ -101,9 +117,10 @@ class Tracker:
     def __init__(self, score_threshold: float, next_id: int = 1) -> None:
         self.next_id = next_id
         self.tracks: list[Track] = []
+        self.filters = Filters()
         self.time: float | None = None
         self.intervals: deque[float] = deque(maxlen=3)
-        self.confirmed: dict[int, tuple[Array, float]] = {}
+        self.confirmed: dict[int, tuple[list[float], float]] = {}
         self.had_gap = False
         self._threshold = score_threshold
         self.same = self.apart = 0.0
@@ -116,12 +133,12 @@ class Tracker:
 
     def rescale(self, factors: Array) -> None:
         """Follow a change of resolution that multiplies x and y by `factors`: (2,)."""
+        self.filters.rescale(factors)
         for track in self.tracks:
-            track.motion.rescale(factors)
-            track.rest = track.rest * np.tile(factors, 2)
+            track.rest = (np.tile(factors, 2) * track.rest).tolist()
 
     def update(
-        self, boxes: Array, scores: Array, labels: _Indices, time: float, embeddings: Array | None = None
+        self, boxes: Array, scores: Array, labels: Indices, time: float, embeddings: Array | None = None
     ) -> list[int]:
         """Take the next frame's detections.
 
@@ -136,60 +153,26 @@ class Tracker:
             The id of each detection's track, from 1; 0 if it belongs to none.
         """
         elapsed, step = self._advance(time)
-        usable = np.isfinite(boxes).all(axis=1) & (scores >= min(LOW_SCORE, self._threshold))
-        boxes = np.where(np.isfinite(boxes), boxes, 0)
-        usable[usable] = ~_duplicates(boxes[usable], scores[usable], labels[usable])
-        high = np.flatnonzero(usable & (scores >= self._threshold))
-        low = np.flatnonzero(usable & (scores < self._threshold))
-        measured, ids = measure(boxes), [0] * len(scores)
+        if np.count_nonzero(is_finite := np.isfinite(boxes)) < boxes.size:
+            boxes, scores = np.where(is_finite, boxes, 0), np.where(is_finite.all(axis=1), scores, -1)
         if embeddings is not None:
             embeddings = np.nan_to_num(embeddings / np.linalg.norm(embeddings, axis=1, keepdims=True).clip(1e-9))
+        frame = _Frame(boxes.tolist(), labels.tolist(), embeddings, time, step, measure(boxes, scores))
+        values, threshold = scores.tolist(), self._threshold
+        least = min(LOW_SCORE, threshold)
+        usable = _distinct(frame, values, [place for place, score in enumerate(values) if score >= least])
+        high = [place for place in usable if values[place] >= threshold]
+        low = [place for place in usable if values[place] < threshold]
+        if embeddings is not None:
             self._note_apart(embeddings[high])
-
-        corners, kinds = boxes.tolist(), labels.tolist()
-        taken: list[tuple[Motion, int, float]] = []
-
-        def take(track: Track, place: int) -> None:
-            if not track.track_id:
-                self.confirmed[self._assign_id(track)] = track.rest, track.seen
-            taken.append((track.motion, place, step * track.missed))
-            if _has_moved(track.rest.tolist(), corners[place]):
-                track.rest, track.rest_time = boxes[place], time
-            if embeddings is not None:
-                self._note_appearance(track, embeddings[place])
-            track.labels.add(kinds[place])
-            track.seen, track.missed, track.hits, ids[place] = time, 0, track.hits + 1, track.track_id
-
-        def match(tracks: list[Track], places: _Indices, *, by_overlap: bool) -> _Indices:
-            """Give boxes to tracks, and return the places of the remaining boxes."""
-            if not tracks or not len(places):
-                return places
-            is_new = _lacks_labels(tracks, labels[places].tolist())
-            if by_overlap:
-                overlaps = iou(boxes_of([track.motion for track in tracks]), boxes[places])
-                fits = np.where(overlaps >= np.where(is_new, _SAME_OBJECT_IOU, _MIN_IOU), overlaps, 0)
-            else:
-                fits = log_likelihoods([track.motion for track in tracks], measured[places], scores[places])
-                fits += _NEW_OBJECT + _SPARSE_NEW_OBJECT * min(2 * step, 1) - _OTHER_LABEL_COST * is_new
-                fits -= np.array([_MISSED_COST * (track.missed > 1) + 1 / track.hits for track in tracks])[:, None]
-                if embeddings is not None:
-                    fits += self._similarities(tracks, embeddings[places])
-            left = dict(enumerate(places.tolist()))
-            for row, column in _pairs(fits):
-                take(tracks[row], left.pop(column))
-            return np.array(list(left.values()), np.int64)
-
-        high = match(self.tracks, high, by_overlap=self.had_gap)
-        # A track that an earlier frame missed comes back only with a box of high score.
-        match([track for track in self.tracks if track.track_id and track.missed == 1], low, by_overlap=True)
-        if taken:
-            motions, places, seconds = zip(*taken, strict=True)
-            update(motions, measured.take(places, axis=0), scores.take(places), seconds)
-        self.tracks = [track for track in self.tracks if track.track_id]  # what was seen once was a mistake
-        for place in high:
-            track = Track(
-                Motion.begin(measured[place], scores[place]), {int(labels[place])}, time, boxes[place], -np.inf
-            )
+        ids = [0] * len(scores)
+        if pairs := self._match(frame, high, low):
+            self._take(frame, pairs, ids)
+        self._keep([track.track_id > 0 for track in self.tracks])  # what was seen once was a mistake
+        if new := [place for place in high if not ids[place]]:
+            self.filters.begin(frame.measured.take(new, axis=1))
+        for place in new:
+            track = Track({frame.labels[place]}, time, frame.corners[place], -np.inf)
             track.appearance = None if embeddings is None else embeddings[place]
             if elapsed >= _SPARSE_SECONDS:
                 ids[place] = self._assign_id(track)
@@ -205,7 +188,70 @@ class Tracker:
         for track in self.tracks:
             if track.hits >= _STEADY_HITS:
                 track.seen += elapsed
-        self.tracks = [each for each in self.tracks if each.hits >= _STEADY_HITS or time - each.seen <= _LOST_SECONDS]
+        self._keep([track.hits >= _STEADY_HITS or time - track.seen <= _LOST_SECONDS for track in self.tracks])
+
+    def _match(self, frame: _Frame, high: list[int], low: list[int]) -> dict[int, int]:
+        """Return the place of each matched track's box, by the track's row."""
+        pairs: dict[int, int] = {}
+        rows: Sequence[int] = range(len(self.tracks))
+        if rows and high:
+            pairs = _pairs(self._overlaps(frame, rows, high) if self.had_gap else self._fits(frame, high), rows, high)
+        if low:
+            # A track that an earlier frame missed comes back only with a box of high score.
+            rows = [
+                row for row, each in enumerate(self.tracks) if row not in pairs and each.track_id and each.missed == 1
+            ]
+            if rows:
+                pairs |= _pairs(self._overlaps(frame, rows, low), rows, low)
+        return pairs
+
+    def _fits(self, frame: _Frame, places: list[int]) -> Array:
+        """Return how much better each track explains some boxes than a new object does: (T, N)."""
+        bonus = _NEW_OBJECT + _SPARSE_NEW_OBJECT * min(2 * frame.step, 1)
+        priors = [(bonus - _MISSED_COST * (track.missed > 1) - 1 / track.hits, track.labels) for track in self.tracks]
+        labels = [frame.labels[place] for place in places]
+        kinds = list(set(labels))
+        by_label = [[prior if kind in had else prior - _OTHER_LABEL_COST for prior, had in priors] for kind in kinds]
+        fits = self.filters.log_likelihoods(frame.measured.take(places, axis=1))
+        fits += np.array(by_label).T.take(list(map(kinds.index, labels)), axis=1)
+        if frame.embeddings is not None:
+            fits += self._similarities(self.tracks, frame.embeddings[places])
+        return fits
+
+    def _overlaps(self, frame: _Frame, rows: Sequence[int], places: list[int]) -> Array:
+        """Return the overlaps of some tracks and boxes, or 0 if they are too small for a match: (T, N)."""
+        overlaps, boxes = np.zeros((len(rows), len(places))), [frame.corners[place] for place in places]
+        for number, row in enumerate(rows):
+            own, labels = self.filters.box(row), self.tracks[row].labels
+            left, _, right, _ = own
+            for column in [column for column, box in enumerate(boxes) if box[0] < right and left < box[2]]:
+                overlap = iou(own, boxes[column])
+                if overlap >= (_MIN_IOU if frame.labels[places[column]] in labels else _SAME_OBJECT_IOU):
+                    overlaps[number, column] = overlap
+        return overlaps
+
+    def _take(self, frame: _Frame, pairs: dict[int, int], ids: list[int]) -> None:
+        """Give tracks their boxes, and boxes their `ids`."""
+        seconds = []
+        for row, place in pairs.items():
+            track, box = self.tracks[row], frame.corners[place]
+            if not track.track_id:
+                self.confirmed[self._assign_id(track)] = track.rest, track.seen
+            seconds.append(frame.step * track.missed)
+            if _has_moved(track.rest, box):
+                track.rest, track.rest_time = box, frame.time
+            if frame.embeddings is not None:
+                self._note_appearance(track, frame.embeddings[place])
+            track.labels.add(frame.labels[place])
+            track.seen, track.missed = frame.time, 0
+            track.hits += 1
+            ids[place] = track.track_id
+        self.filters.update(np.array(list(pairs)), frame.measured.take(list(pairs.values()), axis=1), seconds)
+
+    def _keep(self, is_kept: list[bool]) -> None:
+        if not all(is_kept):
+            self.tracks = list(compress(self.tracks, is_kept))
+            self.filters.keep(is_kept)
 
     def _tick(self, time: float) -> tuple[float, float]:
         """Note a frame's time. Return the seconds since the last frame, and the usual seconds between frames."""
@@ -223,21 +269,20 @@ class Tracker:
         # Frames that are seconds apart only make sense for slow objects, so they count as one second apart.
         step = (min(elapsed, _GAP_INTERVALS * max(interval, 1)) / max(interval, 1)) or 0.04  # timestamps may repeat
         if self.had_gap:
-            self.tracks = [
-                track
-                for track in self.tracks
-                if track.track_id
-                and elapsed <= _MAX_GAP_SECONDS
-                and track.seen - track.rest_time >= _STATIONARY_SECONDS
-            ]
+            self._keep(
+                [
+                    track.track_id > 0
+                    and elapsed <= _MAX_GAP_SECONDS
+                    and track.seen - track.rest_time >= _STATIONARY_SECONDS
+                    for track in self.tracks
+                ]
+            )
+            self.filters.stop()
             for track in self.tracks:
-                track.motion.state[1] = 0
                 track.seen, track.rest_time = track.seen + elapsed, track.rest_time + elapsed
-        else:
-            self.tracks = [
-                track for track in self.tracks if time - track.seen <= _LOST_SECONDS or track.missed < _LOST_FRAMES
-            ]
-        predict([track.motion for track in self.tracks], 0.0 if self.had_gap else step)
+        elif self.tracks:
+            self._keep([track.missed < _LOST_FRAMES or time - track.seen <= _LOST_SECONDS for track in self.tracks])
+            self.filters.predict(step)
         for track in self.tracks:
             track.missed += 1
         return elapsed, step
@@ -269,35 +314,47 @@ class Tracker:
         return evidence
 
 
-def _lacks_labels(tracks: list[Track], labels: list[int]) -> npt.NDArray[np.bool_]:
-    """Return which tracks have never had which labels: (T, N)."""
-    rows = {label: row for row, label in enumerate(set(labels))}
-    lacks = np.array([[label not in track.labels for track in tracks] for label in rows])
-    return lacks.take([rows[label] for label in labels], axis=0).T
-
-
 def _has_moved(before: list[float], after: list[float]) -> bool:
     """Return whether a box's center has moved by more than a third of its width or height."""
-    (x0, y0, x1, y1), (u0, v0, u1, v1) = before, after
-    return abs(u0 + u1 - x0 - x1) / 2 > (x1 - x0) / 3 or abs(v0 + v1 - y0 - y1) / 2 > (y1 - y0) / 3
+    x0, y0, x1, y1 = before
+    u0, v0, u1, v1 = after
+    return abs(u0 + u1 - x0 - x1) * 0.5 > (x1 - x0) / 3.0 or abs(v0 + v1 - y0 - y1) * 0.5 > (y1 - y0) / 3.0
 
 
-def _duplicates(boxes: Array, scores: Array, labels: _Indices) -> npt.NDArray[np.bool_]:
-    """Return which boxes coincide with a better one of another label: (N,)."""
-    is_duplicate = np.zeros(len(scores), bool)
-    if len(set(labels.tolist())) > 1:
-        coincide = (iou(boxes, boxes) >= _SAME_OBJECT_IOU) & (labels[:, None] != labels) & (scores[:, None] >= scores)
-        for place in sorted(np.flatnonzero(coincide.any(axis=1)).tolist(), key=lambda place: -scores[place]):
-            if not is_duplicate[place]:
-                is_duplicate |= coincide[place]
-    return is_duplicate
+def _distinct(frame: _Frame, scores: list[float], places: list[int]) -> list[int]:
+    """Return the places of those boxes that do not coincide with a better one of another label."""
+    boxes, labels = frame.corners, frame.labels
+    if len(set(labels)) < 2:
+        return places
+    lefts = [box[0] for box in boxes]
+    order = sorted(places, key=lefts.__getitem__)
+    coinciding = defaultdict(list)
+    for following, place in enumerate(order, 1):
+        reach = lefts[place] + (boxes[place][2] - lefts[place]) * _SAME_OBJECT_SHIFT
+        for other in order[following:]:
+            if lefts[other] > reach:
+                break
+            if labels[other] != labels[place] and iou(boxes[place], boxes[other]) >= _SAME_OBJECT_IOU:
+                coinciding[place].append(other)
+                coinciding[other].append(place)
+    duplicates: set[int] = set()
+    for place in sorted(coinciding, key=lambda place: (-scores[place], place)):
+        if place not in duplicates:
+            duplicates.update(coinciding[place])
+    return [place for place in places if place not in duplicates] if duplicates else places
 
 
-def _pairs(fits: Array) -> list[tuple[int, int]]:
+def _pairs(fits: Array, tracks: Sequence[int], places: list[int]) -> dict[int, int]:
     """Return the tracks (rows) and boxes (columns) that fit best in all. A fit of 0 or less excludes a pair."""
+    rows, columns = _solver()(np.fmax(fits, 0.0), maximize=True)
+    found = zip(rows.tolist(), columns.tolist(), strict=True)
+    return {tracks[row]: places[column] for row, column in found if fits.item(row, column) > 0.0}
+
+
+@cache
+def _solver() -> Callable[..., tuple[Indices, Indices]]:
     # Imported here: it takes a second, which each worker's start would pay.
     from scipy.optimize import linear_sum_assignment
 
-    rows, columns = linear_sum_assignment(np.where(fits > 0, fits, 0), maximize=True)
-    is_pair = fits[rows, columns] > 0
-    return list(zip(rows[is_pair].tolist(), columns[is_pair].tolist(), strict=True))
+    solver: Callable[..., tuple[Indices, Indices]] = linear_sum_assignment
+    return solver

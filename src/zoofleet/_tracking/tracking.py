@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import compress
+from operator import itemgetter
+
 import numpy as np
 
 from zoofleet._tracking.checkpoints import (
     MAX_TRACKS,
     check_exact,
-    exact_track,
-    restored_track,
-    resumed_track,
-    saved_track,
+    exact_tracks,
+    restore_tracks,
+    resume_tracks,
+    saved_tracks,
 )
 from zoofleet._tracking.counting import Counter, Sighting
 from zoofleet._tracking.ignored import remove
@@ -57,11 +60,14 @@ class TrackedTask:
 
     def totals(self) -> vision_pb2.Counts:
         """Return the totals after the last frame, without events."""
-        return self._counter.totals() if self._counter else vision_pb2.Counts()
+        counts = vision_pb2.Counts()
+        if self._counter:
+            self._counter.add_totals(counts)
+        return counts
 
     def save(self, time: float) -> vision_pb2.TrackingState:
         """Return the tracks at a presentation time in seconds, which is that of the last frame or later."""
-        state = self._state([saved_track(track, time) for track in self._tracker.tracks if track.track_id], time)
+        state = self._state(saved_tracks(self._tracker, time), time)
         state.intervals.extend(self._tracker.intervals)
         state.tracks.sort(key=lambda track: not track.visits)
         del state.tracks[MAX_TRACKS:]
@@ -78,7 +84,7 @@ class TrackedTask:
         if state.width and state.height:
             self._size, self._tracker.time = (state.width, state.height), 0.0
             self._tracker.intervals.extend(each for each in state.intervals if 0 <= each < np.inf)
-            self._tracker.tracks = list(map(restored_track, tracks))
+            restore_tracks(self._tracker, tracks)
         if self._counter or totals.zones:  # the visits of a removed zone still end
             self._counter = Counter(self._options)
             self._counter.restore(totals, tracks, state)
@@ -88,7 +94,7 @@ class TrackedTask:
         tracker = self._tracker
         if tracker.time is None:
             return vision_pb2.Checkpoint()
-        state = self._state(list(map(exact_track, tracker.tracks)), 0.0)
+        state = self._state(exact_tracks(tracker), 0.0)
         exact = state.Exact(
             time_seconds=tracker.time,
             intervals=tracker.intervals,
@@ -114,7 +120,7 @@ class TrackedTask:
         tracker.next_id, tracker.time = checkpoint.next_track_id, state.exact.time_seconds
         tracker.same, tracker.apart = state.exact.same_distance, state.exact.apart_distance
         tracker.intervals.extend(state.exact.intervals)
-        tracker.tracks = list(map(resumed_track, state.tracks))
+        resume_tracks(tracker, state.tracks)
         if self._counter:
             counted = sorted((track for track in state.tracks if track.track_id), key=lambda track: track.track_id)
             self._counter.restore(checkpoint.counts[0], counted, state)
@@ -159,23 +165,31 @@ class TrackedTask:
             ids = self._tracker.update(boxes, scores, np.array(found.labels[:], np.int64), time, _embeddings(found))
             self._ids = ids.copy()
         if self._counter:
-            sightings = []
-            for track_id, category, box, score in sorted(
-                zip(ids, found.categories[:], boxes.tolist(), scores.tolist(), strict=True)
-            ):
-                if track_id in self._tracker.confirmed:  # it may have crossed a line between its first two frames
-                    first_box, first_time = self._tracker.confirmed[track_id]
-                    sightings.append(Sighting(track_id, category, score, first_box.tolist(), first_time))
-                if track_id:
-                    sightings.append(Sighting(track_id, category, score, box, time))
-            counts = self._counter.update(sightings, self._tracker.alive, size, time, had_gap=self._tracker.had_gap)
-            found.counts.CopyFrom(counts)
+            sightings = self._sightings(ids, time, found.categories[:], scores, boxes)
+            events = self._counter.update(sightings, self._tracker.alive, size, time, had_gap=self._tracker.had_gap)
+            counts = found.counts
+            counts.Clear()
+            counts.SetInParent()
+            counts.events.extend(events)
+            self._counter.add_totals(counts)
         # They come best first, so that most often the last ones go.
         for place in reversed(range(len(ids))):
             if not ids[place] and scores[place] < self._threshold:
                 remove(found, place)
                 del ids[place]
         found.track_ids.extend(ids)
+
+    def _sightings(
+        self, ids: list[int], time: float, categories: list[str], scores: Array, boxes: Array
+    ) -> list[Sighting]:
+        """Return the boxes of tracks since the last frame, by track and then by time."""
+        objects = zip(ids, [time] * len(ids), categories, scores.tolist(), boxes.tolist(), strict=True)
+        sightings: list[Sighting] = list(compress(objects, ids))
+        # A new track may have crossed a line between its first two frames.
+        for track_id, (first_box, first_time) in self._tracker.confirmed.items():
+            place = ids.index(track_id)
+            sightings.insert(0, (track_id, first_time, categories[place], float(scores[place]), first_box))
+        return sorted(sightings, key=itemgetter(0))
 
 
 def _embeddings(found: vision_pb2.Detections) -> Array | None:

@@ -14,7 +14,7 @@ from PIL import Image
 
 from zoofleet import AsyncClient, Classify, Detect, Precision, VideoTask
 from zoofleet._catalog import ModelName
-from zoofleet._tracking.motion import iou
+from zoofleet._tracking.geometry import iou
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnknownWeightsError
 from zoofleet.worker import Worker
 from zoofleet.worker.engine import full_images, subimages
@@ -91,7 +91,7 @@ async def test_tiles_find_small_objects_once_and_share_batches(client, batches):
     frame = scene(9, 1, width=1400, height=1000, count=(12, 12), radius=(0.04, 0.05), visibility=1).frame()
     found = await client.detect(frame.image, model=DETECTOR, tile_size=320, tile_overlap=0.35, crop_task=CROPS)
     assert max(batches) > 1
-    overlaps = iou(np.array([each.box for each in frame.instances], float), found.boxes)
+    overlaps = np.array([[iou(each.box, box) for box in found.boxes.tolist()] for each in frame.instances])
     assert (overlaps > 0.5).sum(axis=1).tolist() == [1] * 12
     assert [found.categories[i] for i in overlaps.argmax(axis=1)] == [CATEGORIES[i.category] for i in frame.instances]
     await assert_crops_as_by_hand(client, found[:3], Image.fromarray(frame.image))

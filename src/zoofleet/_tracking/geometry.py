@@ -1,0 +1,111 @@
+"""Boxes, lines and zones in pixels. For a frame's few objects, Python is faster than NumPy."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final
+
+from zoofleet.v1 import vision_pb2
+
+__all__ = ["Polygon", "Segment", "iou", "polygon_of", "position_of"]
+
+
+def position_of(box: Sequence[float], is_centered: bool) -> tuple[float, float]:
+    """Return the bottom center or the center of x0, y0, x1, y1."""
+    x0, y0, x1, y1 = box
+    return (x0 + x1) / 2, (y0 + y1) / 2 if is_centered else y1
+
+
+def iou(first: Sequence[float], second: Sequence[float]) -> float:
+    """Return the intersection over union of two boxes."""
+    x0, y0, x1, y1 = first
+    u0, v0, u1, v1 = second
+    if not (y0 < v1 and v0 < y1 and x0 < u1 and u0 < x1 and x0 < x1 and y0 < y1 and u0 < u1 and v0 < v1):
+        return 0.0
+    common = (min(x1, u1) - max(x0, u0)) * (min(y1, v1) - max(y0, v0))
+    return common / max((x1 - x0) * (y1 - y0) + (u1 - u0) * (v1 - v0) - common, 1e-9)
+
+
+@dataclass(frozen=True, slots=True)
+class Segment:
+    """A line's start, the offset to its end, and its length."""
+
+    x: float
+    y: float
+    dx: float
+    dy: float
+    length: float
+
+    @classmethod
+    def of(cls, line: vision_pb2.Line, size: tuple[int, int]) -> Segment:
+        """Place a line in a frame of (W, H) pixels."""
+        start, end, (width, height) = line.start, line.end, size
+        dx, dy = (end.x - start.x) * width, (end.y - start.y) * height
+        return cls(start.x * width, start.y * height, dx, dy, math.hypot(dx, dy))
+
+
+class Polygon:
+    """A zone in a frame of (W, H) pixels, given its corners in fractions of the frame.
+
+    Attributes:
+        reachable: a depth that even a narrow polygon has.
+    """
+
+    def __init__(self, corners: Sequence[tuple[float, float]], size: tuple[int, int]) -> None:
+        self._width, self._height = width, height = size
+        self._edges, self._borders = [], []
+        area = perimeter = 0.0
+        for (x0, y0), (x1, y1) in zip(corners, [*corners[1:], corners[0]], strict=True):
+            x, y, dx, dy = x0 * width, y0 * height, (x1 - x0) * width, (y1 - y0) * height
+            length = math.hypot(dx, dy)
+            area += x * dy - y * dx
+            perimeter += length
+            self._edges.append((x, y, dx, dy, y1 * height))
+            # Nothing can flicker across a border that lies on the frame's edge.
+            if not ((x0 == x1 and x0 in (0, 1)) or (y0 == y1 and y0 in (0, 1))):
+                self._borders.append((x, y, dx, dy, max(length * length, 1e-12)))
+        self.reachable = abs(area) / 2 / perimeter / 2
+
+    def contains(self, x: float, y: float) -> bool:
+        """Return whether a position is inside it, and not on its border."""
+        x, y = self._in_frame(x, y)
+        return self._encloses(x, y) and self._distance(x, y) > 0
+
+    def depth(self, x: float, y: float) -> float:
+        """Return how far a position is inside it; negative outside."""
+        x, y = self._in_frame(x, y)
+        return self._distance(x, y) if self._encloses(x, y) else -self._distance(x, y)
+
+    def _in_frame(self, x: float, y: float) -> tuple[float, float]:
+        return min(max(x, 0.5), self._width - 0.5), min(max(y, 0.5), self._height - 0.5)
+
+    def _encloses(self, x: float, y: float) -> bool:
+        """Apply the even-odd rule, with a ray to the right."""
+        is_inside = False
+        for x0, y0, dx, dy, y1 in self._edges:
+            if (y < y0) != (y < y1) and (dx * (y - y0) - dy * (x - x0) > 0) == (dy > 0):
+                is_inside = not is_inside
+        return is_inside
+
+    def _distance(self, x: float, y: float) -> float:
+        squares = [math.inf]
+        for x0, y0, dx, dy, square in self._borders:
+            u, v = x - x0, y - y0
+            share = (u * dx + v * dy) / square
+            if share >= 1:
+                u, v = u - dx, v - dy
+            elif share > 0:
+                u, v = u - share * dx, v - share * dy
+            squares.append(u * u + v * v)
+        return math.sqrt(min(squares))
+
+
+_polygon: Final = lru_cache(256)(Polygon)
+
+
+def polygon_of(zone: vision_pb2.Zone, size: tuple[int, int]) -> Polygon:
+    """Place a zone in a frame of (W, H) pixels."""
+    return _polygon(tuple((point.x, point.y) for point in zone.points), size)

@@ -213,7 +213,7 @@ class _Check:
         return _reply(DeferredError(reason, _RETRY_SECONDS), is_excluded=is_excluded)
 
     async def _bar(self, seconds: float) -> None:
-        if not self._job.spec.tasks[0].HasField("video"):  # segments arrive with their packets
+        if self._job.ranges or not self._job.spec.tasks[0].HasField("video"):  # segments arrive with their packets
             await self._queue.exclude(self._job.job_id, self._worker_id, seconds)
 
     def _peers(self) -> list[str]:

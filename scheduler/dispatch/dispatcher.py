@@ -16,7 +16,7 @@ from typing import Final
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.idle_links import IdleLinks
-from zoofleet.scheduler.dispatch.range_run import RangeContext
+from zoofleet.scheduler.dispatch.leased_range import RangeContext
 from zoofleet.scheduler.dispatch.worker_link import WorkerLink
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.queue.queue import Queue

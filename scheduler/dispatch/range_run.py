@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-import re
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, field, replace
+from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any, BinaryIO, Final, TypeVar
 
@@ -25,26 +24,21 @@ from zoofleet._inputs.staged import StagedItem
 from zoofleet._serving.faults import fault
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
-from zoofleet._wire.backoff import backoff
 from zoofleet._wire.levels import FILE_CHECKS, RANGES, level_of
 from zoofleet._wire.names import job_name
-from zoofleet._wire.tracing import trace_of
-from zoofleet.errors import ResourceExhaustedError, UnavailableError, ZoofleetError
-from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd
+from zoofleet.errors import UnavailableError, ZoofleetError
+from zoofleet.scheduler.dispatch.leased_range import DECLINES, DeclinedError, LeasedRange, persist
+from zoofleet.scheduler.dispatch.task_stream import StreamEnd
 from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
-from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.manifests.anchors import require_source
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.shard_access import open_shard
 from zoofleet.scheduler.queue.output_state import PART_RESULTS
-from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.range_state import RANGE_SECONDS, range_items
 from zoofleet.scheduler.queue.ranges import Commit, Committed
-from zoofleet.scheduler.queue.records import RANGE_MARK, Cause, JobRecord, ReadyResult
-from zoofleet.scheduler.queue.staging import Staging, staged_entry
+from zoofleet.scheduler.queue.records import Cause, JobRecord
 from zoofleet.scheduler.reading.turns import budget_of
-from zoofleet.v1 import jobs_pb2, ranges_pb2, ranges_pb2_grpc
+from zoofleet.v1 import ranges_pb2, ranges_pb2_grpc
 
 _log: Final = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -66,10 +60,6 @@ _MIN_PART_RESULTS: Final = 100
 _MAX_RANGE_BYTES: Final = 3 * 1024 * 1024
 """A larger range does not fit into a request. That is a shard with very many earlier results."""
 
-_MAX_STEP_BYTES: Final = 1024 * 1024 * 1024
-_LARGE_STEPS: Final = 8
-"""Steps of more than one message that a scheduler holds at once."""
-
 _OVERRUN: Final = 1.5
 """A range may take this many times its planned time before the rest is split off."""
 
@@ -78,75 +68,18 @@ _PAGE_BYTES: Final = 4 * 1024 * 1024
 _QUEUED_BYTES_PER_WORKER: Final = 32 * 1024 * 1024
 _POSTPONE_SECONDS: Final = 0.5
 
-_DECLINES: Final = (
-    errors.InvalidArgumentError,
-    errors.NotFoundError,
-    errors.UnimplementedError,
-    errors.FailedPreconditionError,
-    errors.PermissionDeniedError,
-)
 
-
-@dataclass(frozen=True, slots=True)
-class RangeContext:
-    """What the ranges of one scheduler share.
-
-    Attributes:
-        inputs: the files that manifests may be.
-        outputs: the folders that outputs may be.
-        large_steps: limits the memory of steps.
-    """
-
-    queue: Queue
-    fleet: Fleet
-    config: SchedulerConfig
-    inputs: Storage
-    outputs: Storage
-    large_steps: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LARGE_STEPS))
-
-    @classmethod
-    def of(cls, queue: Queue, fleet: Fleet, config: SchedulerConfig) -> RangeContext:
-        """Make the context of a scheduler."""
-        inputs = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes)
-        return cls(queue, fleet, config, inputs, Storage(config.output_prefixes))
-
-
-class _DeclinedError(Exception):
-    """The worker cannot run the range, or its part cannot be stored."""
-
-
-class RangeRun:
-    """Takes a leased range to its end.
+class RangeRun(LeasedRange):
+    """Takes a leased range of images to its end.
 
     Args:
-        context: the scheduler.
-        worker: the worker that holds the lease.
-        channel: the channel to it.
-        chunk: the lease.
+        arguments: those of `LeasedRange`.
         declined: until when the worker gets no ranges of a job, by `time.monotonic`. This adds to it.
-        on_started: called when the worker can take another range.
     """
 
-    def __init__(
-        self,
-        context: RangeContext,
-        worker: WorkerRecord,
-        channel: grpc.aio.Channel,
-        chunk: Chunk,
-        declined: dict[str, float],
-        on_started: Callable[[], None],
-    ) -> None:
-        self._context = context
-        self._queue = context.queue
-        self._config = context.config
-        self._worker = worker
-        self._channel = channel
-        self._chunk = chunk
-        self._lease = chunk.lease
+    def __init__(self, *arguments: Any, declined: dict[str, float]) -> None:
+        super().__init__(*arguments)
         self._declined = declined
-        self._on_started = on_started
-        self._range = ranges_pb2.Range.FromString(chunk.lease.items[0].data.removeprefix(RANGE_MARK))
-        self._cursor = ""
         self._found: int | None = None
         """The items in whole shards so far; None unless this lease has read them from their start."""
         self._seconds = 0.0
@@ -157,12 +90,12 @@ class RangeRun:
         Raises:
             LeaseLostError: the lease is gone.
         """
-        job, self._cursor = await _persist(lambda: self._queue.open_range(self._lease))
+        job, self._cursor = await persist(lambda: self._queue.open_range(self._lease))
         self._found = None if self._cursor or self._range.items else 0
         if self._suits_worker(job):
             try:
                 end = await self._on_worker(job)
-            except _DeclinedError as reason:
+            except DeclinedError as reason:
                 _log.warning("%s gets the items of %s one by one: %s", self._worker.name, job_name(job.job_id), reason)
                 self._declined[job.job_id] = time.monotonic() + _DECLINED_SECONDS
                 self._chunk.sent = False
@@ -197,10 +130,7 @@ class RangeRun:
     async def _on_worker(self, job: JobRecord) -> StreamEnd | None:
         config, output = self._config, job.output
         size, seconds = self._sizes(job)
-        spec = jobs_pb2.Job(name=job_name(job.job_id))
-        spec.MergeFrom(job.spec)
-        for name in ("skip_done", "result_folders"):  # these may be long
-            spec.ClearField(name)
+        spec = self._spec(job)
         results = (job.item_count + job.unread) * len(spec.tasks)
         request = ranges_pb2.RunRangeRequest(
             job=spec,
@@ -221,9 +151,7 @@ class RangeRun:
             checks_files=True,
             waiting_count=job.unread // max(len(self._context.fleet.view), 1),
         )
-        trace = trace_of(self._chunk.span) if self._chunk.span is not None else ""
-        metadata = (("traceparent", trace),) if trace else ()
-        call: Any = ranges_pb2_grpc.RangesStub(self._channel).RunRange(request, metadata=metadata)
+        call: Any = ranges_pb2_grpc.RangesStub(self._channel).RunRange(request, metadata=self._metadata())
         self._chunk.sent = True
         try:
             for number in itertools.count():
@@ -235,54 +163,16 @@ class RangeRun:
         except grpc.aio.AioRpcError as error:
             end = StreamEnd.of(error)
             if isinstance(end.error, errors.AbortedError):  # the worker is excluded, so another one gets the range
-                await _persist(lambda: self._queue.release(self._lease, Cause.INNOCENT))
+                await persist(lambda: self._queue.release(self._lease, Cause.INNOCENT))
                 return None
-            if isinstance(end.error, _DECLINES) or error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                raise _DeclinedError(end.error) from None
+            if isinstance(end.error, DECLINES) or error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                raise DeclinedError(end.error) from None
             return end
         finally:
             call.cancel()
         if self._cursor:
-            await _persist(lambda: self._queue.release(self._lease, Cause.INNOCENT))
+            await persist(lambda: self._queue.release(self._lease, Cause.INNOCENT))
         return None
-
-    async def _receive(self, call: Any, held: AsyncExitStack) -> ranges_pb2.RangeStep:
-        blocks: list[bytes] = []
-        while (response := await call.read()) is not grpc.aio.EOF:
-            if response.is_started:
-                self._on_started()
-                continue
-            blocks.append(response.part.data)
-            if response.part.last:
-                return ranges_pb2.RangeStep.FromString(b"".join(blocks))
-            if len(blocks) == 1:
-                await held.enter_async_context(self._context.large_steps)
-            if len(blocks) * len(blocks[0]) > _MAX_STEP_BYTES:
-                raise _DeclinedError(f"a step has more than {_MAX_STEP_BYTES} bytes")
-        raise _DeclinedError("it violated the gRPC API: the call ended before the range")
-
-    async def _store(self, job: JobRecord, step: ranges_pb2.RangeStep, stage: str) -> Committed:
-        """Store a step's files under names that readers ignore, and commit it."""
-        commit = Commit(self._cursor, step)
-        if not step.part:
-            return await self._commit(job, commit)
-        staging = Staging(self._context.outputs.of(job.spec.tenant), job)
-        for name in step.files:  # a worker must not choose what the scheduler overwrites
-            if not re.fullmatch(rf"(?:_zoofleet/)?[a-z_]+/{stage}-[\w.-]+", name, re.ASCII):
-                raise _DeclinedError(f"it violated the gRPC API: a file is named {name[:200]!r}")
-        try:
-            await staging.run(lambda: staging.write(stage, step.part, step.files))
-        except ZoofleetError as error:  # the writer of the items' results retries, and reports it
-            raise _DeclinedError(f"its part cannot be stored: {error}") from None
-        results = step.item_count * len(job.spec.tasks)
-        part = staged_entry(stage, len(step.part), step.sha256, results, step.error_count, has_files=bool(step.files))
-        reference, blob_bytes = await _persist(lambda: self._queue.keep_results(self._lease, step.results))
-        try:
-            return await self._commit(job, replace(commit, part=part, reference=reference, blob_bytes=blob_bytes))
-        except errors.LeaseLostError:
-            with suppress(ZoofleetError):  # otherwise it goes when the output ends
-                await staging.run(lambda: staging.discard(stage))
-            raise
 
     async def _commit(self, job: JobRecord, commit: Commit) -> Committed:
         step = commit.step
@@ -297,9 +187,7 @@ class RangeRun:
                 unopened = sum(each.item_count for each in step.ranges if not each.items)
                 averages |= {"found": self._found, "expected": max(self._range.item_count - unopened, 1)}
         commit = replace(commit, averages=averages, refund=RANGE_SECONDS - self._seconds)
-        state = await _persist(lambda: self._queue.commit_step(self._lease, commit, len(job.spec.tasks)))
-        self._cursor = step.cursor
-        return state
+        return await super()._commit(job, commit)
 
     async def _on_scheduler(self, job: JobRecord) -> None:
         """Read the range here. An error that is not transient fails the job, as it does without ranges."""
@@ -369,16 +257,6 @@ class RangeRun:
             step.ranges.extend(ranges)
             await self._commit(job, Commit(self._cursor, step))
 
-    async def _give_up(self, job: JobRecord, error: ZoofleetError) -> None:
-        """Postpone the range after a transient error, until the job has stalled for `load_timeout`. Else fail it."""
-        if isinstance(error, UnavailableError) or getattr(error, "retry_after", None) is not None:
-            _log.warning("cannot read a range of %s yet: %s", job_name(job.job_id), error)
-            await _persist(lambda: self._queue.hinder(job.job_id, error))
-            wait = ReadyResult(self._lease.items[0].index, True, b"", retry_after=2.0, throttled=True)
-            if not await _persist(lambda: self._queue.retry(self._lease, [wait])):
-                return
-        await _persist(lambda: self._queue.fail(job.job_id, error))
-
 
 class _ReadError(Exception):
     """The range could not be read, as opposed to Redis failing."""
@@ -386,13 +264,3 @@ class _ReadError(Exception):
     def __init__(self, error: ZoofleetError) -> None:
         super().__init__(str(error))
         self.error = error
-
-
-async def _persist(step: Callable[[], Awaitable[_T]]) -> _T:
-    """Take a step in Redis, and retry it while Redis is unavailable or full. The link cancels it with the lease."""
-    pauses = backoff(0.2, 2.0)
-    while True:
-        try:
-            return await step()
-        except (UnavailableError, ResourceExhaustedError):
-            await asyncio.sleep(next(pauses))

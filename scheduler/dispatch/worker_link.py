@@ -34,9 +34,11 @@ from zoofleet.errors import (
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.blob_fetch import fetch_blobs
 from zoofleet.scheduler.dispatch.idle_links import IdleLinks
+from zoofleet.scheduler.dispatch.leased_range import RangeContext
 from zoofleet.scheduler.dispatch.model_backoff import ModelBackoff
-from zoofleet.scheduler.dispatch.range_run import RangeContext, RangeRun
+from zoofleet.scheduler.dispatch.range_run import RangeRun
 from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd, TaskStream
+from zoofleet.scheduler.dispatch.video_range_run import VideoRangeRun
 from zoofleet.scheduler.fleet.chunk_sizing import Pace
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.queue.queue import Queue
@@ -393,8 +395,10 @@ class WorkerLink:
     async def _run_range(self, chunk: Chunk) -> None:
         token = chunk.lease.token
         on_started = functools.partial(self._range_started, token)
+        arguments = self._ranges, self.worker, self._channel, chunk, on_started
         try:
-            end = await RangeRun(self._ranges, self.worker, self._channel, chunk, self._declined, on_started).run()
+            leased = VideoRangeRun(*arguments) if chunk.is_video else RangeRun(*arguments, declined=self._declined)
+            end = await leased.run()
         except LeaseLostError as error:
             _log.info("discarding a late step of jobs/%s: %s", chunk.lease.job_id, error)
             end = None

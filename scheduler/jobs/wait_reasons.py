@@ -35,7 +35,10 @@ class WaitReasons:
         to_run = {
             job.job_id: []
             if job.paused
-            else [(task.model, worker_level(job.spec, task), job.spec.pool) for task in job.unfinished_tasks]
+            else [
+                (task.model, worker_level(job.spec, task, has_ranges=bool(job.ranges)), job.spec.pool)
+                for task in job.unfinished_tasks
+            ]
             for job in jobs
         }
         reasons = {need: await self._wait_reason(*need) for need in sorted(set().union(*to_run.values()))}

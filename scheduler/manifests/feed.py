@@ -38,6 +38,7 @@ from zoofleet.scheduler.queue.folder_marks import UnsharedFolderError, require_s
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.reading.turns import Turns
+from zoofleet.v1 import jobs_pb2
 
 _log: Final = logging.getLogger(__name__)
 
@@ -261,7 +262,7 @@ class Feed:
         try:
             if job.anchor:
                 await in_thread(functools.partial(require_source, self._inputs, job))
-            if job.spec.output.uri in job.spec.skip_done:
+            if job.spec.output.format == jobs_pb2.Output.FORMAT_DELTA or job.spec.output.uri in job.spec.skip_done:
                 await in_thread(functools.partial(require_shared, self._outputs, job))
         except (UnseenSourceError, UnsharedFolderError) as error:
             raise WrongDiskError(error) from None

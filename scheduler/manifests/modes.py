@@ -12,7 +12,7 @@ import grpc.aio
 
 from zoofleet._catalog import ModelName
 from zoofleet._inputs.ranges import shard_of
-from zoofleet._wire.levels import RANGES, level_of
+from zoofleet._wire.levels import RANGES, VIDEO_RANGES, level_of
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import from_rpc_error
 from zoofleet.errors import ZoofleetError
@@ -36,15 +36,13 @@ _DECLINED: Final = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNIMPLE
 class Mode:
     """How a job runs: as items, or as ranges of a kind of source. `findings` are the reader's `Choices.findings`."""
 
-    name: Literal["items", "list", "shards", "listed_shards"]
+    name: Literal["items", "list", "shards", "listed_shards", "videos"]
     reason: str
     findings: str = ""
 
 
 async def choose_mode(reading: Reading, job: JobRecord, change: asyncio.Event) -> Mode:
     """Return the mode that suits a job and the first page of its manifest. Raises ReadError if the job must fail."""
-    if job.spec.tasks[0].HasField("video"):
-        return Mode("items", "the frames of a video are written in order")
     if job.spec.output.format == jobs_pb2.Output.FORMAT_COCO:
         return Mode("items", "the COCO format numbers images across parts")
     # Finding the first item that is not done may take all of the shards.
@@ -71,6 +69,11 @@ def _shard_of(reader: ManifestReader) -> str:
 async def _mode_of_page(
     reading: Reading, job: JobRecord, reader: ManifestReader, estimate: Estimate, small: int
 ) -> Mode:
+    if job.spec.tasks[0].HasField("video"):
+        refusal = await _refusal(reading, job, reader, "")
+        return (
+            Mode("items", refusal) if refusal else Mode("videos", "the manifest has videos, and the job has an output")
+        )
     items, shard = reader.page, _shard_of(reader)
     count = len(items) if reader.is_complete else small + 1
     if shard and not reader.is_complete and len(items) <= small:
@@ -94,8 +97,12 @@ async def _refusal(reading: Reading, record: JobRecord, reader: ManifestReader, 
     spec, fleet = record.spec, reading.fleet
     models = [ModelName.parse(task.model) for task in spec.tasks]
     able = fleet.able(*models, level=level_of(*spec.tasks), pool=spec.pool)
-    if not (workers := [worker for worker in able if worker.level >= RANGES]):
-        return "the workers are older than 0.5" if able else ""
+    is_video = spec.tasks[0].HasField("video")
+    if is_video and not able and all(fleet.able(model, pool=spec.pool) for model in models) and len(models) > 1:
+        return "no single worker serves all of the job's models"
+    level, release = (VIDEO_RANGES, "0.6") if is_video else (RANGES, "0.5")
+    if not (workers := [worker for worker in able if worker.level >= level]):
+        return f"the workers are older than {release}" if able else ""
     job = jobs_pb2.Job(name=job_name(record.job_id), tenant=spec.tenant, tasks=spec.tasks, output=spec.output)
     job.image_column, job.member_suffix = spec.image_column, spec.member_suffix
     first = ranges_pb2.Range()  # a list's files are read by workers in either mode

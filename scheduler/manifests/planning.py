@@ -7,14 +7,19 @@ from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from zoofleet._inputs.cursors import UNCOUNTED, Cursor
+from zoofleet._inputs.videos import RANGE_VIDEOS
+from zoofleet._media.discovery import FileKind
+from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._storage.calls import in_thread
-from zoofleet.errors import AbortedError, ResourceExhaustedError, UnavailableError
+from zoofleet._values.recordings import NO_FRAME_IN_RANGE
+from zoofleet.errors import AbortedError, InvalidArgumentError, ResourceExhaustedError, UnavailableError
 from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
+from zoofleet.scheduler.manifests.archives import ArchivePlan, ArchiveReader, is_archive
 from zoofleet.scheduler.manifests.estimate import WAIT_SECONDS
-from zoofleet.scheduler.manifests.feed import PAGE_ITEMS, Feed, Reading
+from zoofleet.scheduler.manifests.feed import PAGE_ITEMS, Feed, ReadError, Reading
 from zoofleet.scheduler.manifests.paging import ListedShard
 from zoofleet.scheduler.manifests.range_sources import ListReader, ShardReader, list_ranges, shard_ranges
 from zoofleet.scheduler.manifests.reader import digest
@@ -39,8 +44,11 @@ class Planner:
         # The reader and the estimate count the manifest's entries, not the job's queued items.
         planned = replace(job, items=job.ranges.planned if job.ranges else 0)
         arguments = (self._storage, planned, reading.config, reading.turns)
-        self._reader: ListReader | ShardReader
-        if job.ranges is None or job.ranges.source == "list":
+        self._reader: ListReader | ShardReader | ArchiveReader
+        self._is_video = job.spec.tasks[0].HasField("video")
+        if is_archive(job.spec):
+            self._reader = ArchiveReader(*arguments)
+        elif job.ranges is None or job.ranges.source in ("list", "videos"):
             self._reader = ListReader(*arguments)
         else:
             self._reader = ShardReader(*arguments, is_listed=job.ranges.source == "listed_shards")
@@ -85,6 +93,9 @@ class Planner:
         reader = self._reader
         if not reader.page:
             return
+        if isinstance(reader, ArchiveReader):
+            await self._plan_archive(cast(ArchivePlan, reader.page[0]))
+            return
         self._estimate.move_to(reader.cursor or reader.page[0].cursor)
         await self._estimate.wait(0 if self._is_estimated else WAIT_SECONDS)
         if not self._is_estimated:
@@ -93,6 +104,11 @@ class Planner:
             await self._plan_shards(reader.page, reader.done_options)
         else:
             await self._plan_items(reader.page[:] if reader.is_complete else reader.head(room))
+
+    async def _plan_archive(self, plan: ArchivePlan) -> None:
+        self._feed.check_count(sum(each.item_count for each in plan.ranges))
+        await self._store(plan.ranges, [plan], last="")
+        self._reader.drop(1)
 
     async def _plan_shards(self, entries: Sequence[ListedShard], done_options: str) -> None:
         shards = [entry.shard for entry in entries]
@@ -141,12 +157,20 @@ class Planner:
                 self._feed.check_count(self._job.item_count)
                 if self._job.ranges and self._job.ranges.open:
                     await self._feed.wait_for_change()
+                elif self._has_no_frame():
+                    raise ReadError(InvalidArgumentError(NO_FRAME_IN_RANGE))
                 elif await self._note(is_complete=True):
                     return
             except (UnavailableError, ResourceExhaustedError):
                 await asyncio.sleep(self._config.sweep_interval)  # Redis is unavailable or full
 
+    def _has_no_frame(self) -> bool:
+        skipped = self._job.skipped_counts
+        return FileKind.OUTSIDE_TIME_RANGE in skipped and not self._job.item_count and not done_count(skipped)
+
     def _size_of_ranges(self) -> int:
+        if self._is_video:
+            return RANGE_VIDEOS
         job, view = self._job, self._fleet.view
         measured = next(iter(view.values())).item_seconds if view else {}
         rate = (job.ranges and job.ranges.rate) or expected_rate(measured, [task.model for task in job.spec.tasks])

@@ -12,17 +12,16 @@ from typing import Any, Final, cast
 
 from zoofleet._catalog import ModelName
 from zoofleet._inputs.cursors import Cursor
-from zoofleet._inputs.formats import shortened
 from zoofleet._inputs.source import ManifestItem
+from zoofleet._inputs.videos import video_name
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
-from zoofleet._values.recordings import place
+from zoofleet._values.recordings import TOLERANCE, check_clock, place, stated_overlap
 from zoofleet._values.segment_items import CUTTING_LEVEL, failed_segment, numbered, span_of
 from zoofleet._values.video_names import NameCheck, clock_warning, consecutive_warning, order_of
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.levels import level_of
-from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, SEGMENT_ID_BYTES
 from zoofleet._wire.names import job_name
 from zoofleet._wire.parts import Joiner
 from zoofleet._wire.status import from_status
@@ -52,6 +51,8 @@ _ATTEMPTS: Final = 5
 """Workers that may be lost at one place of a video before the rest of it is given up, for the sake of all others."""
 
 
+_WHOLE_SECOND: Final = 0.95
+
 _AHEAD_PER_WORKER: Final = 2
 _MAX_AHEAD: Final = 128
 """Videos that workers index while an earlier one is read. Flow control keeps their segments on the workers."""
@@ -70,6 +71,7 @@ class _Video:
         error: why it has none.
         started: ends when `request` is complete, and has been sent if there is a worker.
         call: the running call of `CutVideo`, if any.
+        overlap: the `stated_overlap` with the previous video.
     """
 
     row: ManifestItem
@@ -77,6 +79,7 @@ class _Video:
     error: ZoofleetError | None = None
     started: asyncio.Task[None] = field(init=False)
     call: Any = None
+    overlap: float = 0.0
 
     def cancel(self) -> None:
         """Let the worker close it."""
@@ -110,6 +113,7 @@ class VideoReader(ManifestReader):
         self._job_name = job_name(job.job_id)
         self._pool = job.spec.pool
         self._last = job.last
+        self._is_new = not job.items
         self._fleet = fleet
         self._segments: AsyncGenerator[StagedItem] | None = None
         self._coming: asyncio.Future[StagedItem | None] | None = None
@@ -215,7 +219,7 @@ class VideoReader(ManifestReader):
             await self._check_names()
         listed = self._typed(self._open(0))
         if last:
-            listed = dropwhile(lambda row: _name_of(row.item_id) != name, listed)
+            listed = dropwhile(lambda row: video_name(row.item_id) != name, listed)
         skipped, cursor = self._place()
         rows = self._selection.select(listed, skipped, keep_first=bool(last))
         previous: _Video | None = None
@@ -226,7 +230,7 @@ class VideoReader(ManifestReader):
                 video.error = row.item
             else:
                 request.item.CopyFrom(row.item)
-            request.item.item_id, request.item.tenant = _name_of(row.item_id), self._tenant
+            request.item.item_id, request.item.tenant = video_name(row.item_id), self._tenant
             request.item.job, request.item.is_listed = self._job_name, True
             request.feature_level = self._level if self._level >= CUTTING_LEVEL else 0
             if warning := clock_warning(request.item.item_id, self._recording):
@@ -250,7 +254,7 @@ class VideoReader(ManifestReader):
         """Read the whole manifest, so that files which do not fit the recording are refused before any work."""
         rows, check, previous = self._typed(self._open(0)), NameCheck(self._recording), ""
         while (row := await self._next_row(rows)) is not None:
-            check.add(name := _name_of(row.item_id))
+            check.add(name := video_name(row.item_id))
             if previous:
                 self._check_order(previous, name)
             previous = name
@@ -279,10 +283,25 @@ class VideoReader(ManifestReader):
                 video.error = from_status(segment.error) if segment.HasField("error") else None
             if previous is not None:
                 await asyncio.shield(previous.started)
+                self._check_border(previous, video, own)
             request.placement.CopyFrom(place(own, previous.request.placement if previous else None, self._recording))
         if video.error is None and (workers := self._workers()):
             with suppress(WorkerNotFoundError):
                 video.call = self._call(workers, request)
+
+    def _check_border(self, previous: _Video, video: _Video, own: vision_pb2.Placement) -> None:
+        """Refuse a recording that segments would miscount. A job that has begun elsewhere is finished as it began."""
+        if not self._is_new:
+            return
+        name = video.request.item.item_id
+        check_clock(name, own)
+        video.overlap = stated_overlap(own, previous.request.placement)
+        # Rounded names can explain one such overlap, but not two in a row. Larger ones get an error row.
+        if all(_WHOLE_SECOND <= each.overlap <= TOLERANCE for each in (previous, video)):
+            raise InvalidArgumentError(
+                f"by its name, {name!r} repeats {video.overlap:.0f} s of the previous file; to count that once, "
+                "choose an output that the cluster writes, such as --output-format delta, or upload the files"
+            )
 
     async def _segments_of(self, video: _Video) -> AsyncGenerator[StagedItem]:
         await video.started
@@ -368,8 +387,3 @@ class VideoReader(ManifestReader):
 def _failed(video: _Video, start: int, error: ZoofleetError) -> tuple[str, vision_pb2.Item]:
     item = failed_segment(video.request.item.item_id, start, error)
     return item.item_id, item
-
-
-def _name_of(item_id: str) -> str:
-    """Return a video's name, which leaves room for the frames of a segment."""
-    return shortened(item_id, MAX_ITEM_ID_BYTES - SEGMENT_ID_BYTES)

@@ -49,7 +49,8 @@ class TableSink(Sink):
 
     async def publish(self, first: int, staged: Sequence[PartEntry]) -> list[PartEntry]:
         """Add staged parts to the table as data files."""
-        earlier = await self._progress.parts(self._job.job_id, 0, first) if first else []
+        is_video = self._job.spec.tasks[0].HasField("video")  # then all parts wait for the last commit
+        earlier = await self._progress.parts(self._job.job_id, 0, 1 if is_video else first) if first else []
         return await self._in_thread(partial(self._publish, earlier, staged))
 
     async def finish(self, entries: Sequence[PartEntry]) -> Ending:

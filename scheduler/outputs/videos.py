@@ -14,8 +14,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from zoofleet._outputs.parts import BREATH
-from zoofleet._outputs.records import frame_rows, harmless_name
+from zoofleet._outputs.parts import BREATH, rows_of_frame
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.results import Result
 from zoofleet._values.video import FrameResults
@@ -42,12 +41,12 @@ class FollowedJobs:
         self._kept: dict[str, tuple[int, FramesInOrder]] = {}
 
     async def frames(self, job: JobRecord, output: OutputRecord) -> FramesInOrder | None:
-        """Return what has seen the results of all parts that are written; None where the job is not of videos.
+        """Return what has seen the results of all parts that are written; None unless the items are segments.
 
         Raises what `read_slice` raises.
         """
         tasks = job.spec.tasks
-        if not tasks[0].HasField("video"):
+        if not tasks[0].HasField("video") or job.ranges is not None:
             return None
         if job.spec.output.amends:  # tracks cannot be continued into a single segment
             return FramesInOrder((), only_tracked=True)
@@ -100,15 +99,9 @@ def read_frames(
         try:
             message.ParseFromString(data)
             for frame in frames.add(message):
-                yield from _rows(place, frame, arrays=arrays)
+                yield from rows_of_frame(place, frame, arrays=arrays)
         except (DecodeError, ZoofleetError, ValueError) as error:
             broken = Result(message.item_id, message.model, DataLossError(f"a broken result: {error}"))
-            yield from _rows(place, FrameResults(0, 0.0, (broken,), video=message.item_id), arrays=arrays)
+            yield from rows_of_frame(place, FrameResults(0, 0.0, (broken,), video=message.item_id), arrays=arrays)
     for frame in frames.rest() if last else ():
-        yield from _rows(place, frame, arrays=arrays)
-
-
-def _rows(place: int, frame: FrameResults, *, arrays: bool) -> Iterator[tuple[int, Result, dict[str, Any], str]]:
-    name = f"{harmless_name(frame.video)[-80:]}-{frame.frame_index}"
-    for result, record in zip(frame.results, frame_rows(frame, arrays=arrays), strict=True):
-        yield place, result, record, name
+        yield from rows_of_frame(place, frame, arrays=arrays)

@@ -153,7 +153,7 @@ class OutputWriter:
     async def _publish(self, claim: Claim, sink: Sink, job: JobRecord, output: OutputRecord) -> None:
         """Give the next staged parts of a job of ranges their names."""
         staged = await self._progress.parts(job.job_id, output.published, output.published + _BATCH_PARTS)
-        results = sum(entry["result_count"] for entry in staged)
+        results = sum(entry.get("segment_results", entry["result_count"]) for entry in staged)
         await self._progress.publish(claim, results, await sink.publish(output.published, staged))
 
     async def _finish(self, claim: Claim, sink: Sink, job: JobRecord) -> None:

@@ -6,7 +6,7 @@ from typing import Final
 
 from zoofleet._values.segment_items import CUTTING_LEVEL
 from zoofleet._wire.deadlines import deadline_of
-from zoofleet._wire.levels import level_of
+from zoofleet._wire.levels import VIDEO_RANGES, level_of
 from zoofleet._wire.limits import SEGMENT_FRAMES
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import MAX_ITEM_RETRIES
@@ -45,7 +45,9 @@ def weight_of(task: vision_pb2.Task) -> int:
     return SEGMENT_FRAMES if task.HasField("video") else _TILED_WEIGHT if task.detect.tile_size else 1
 
 
-def worker_level(spec: jobs_pb2.Job, task: vision_pb2.Task) -> int:
+def worker_level(spec: jobs_pb2.Job, task: vision_pb2.Task, *, has_ranges: bool = False) -> int:
     """Return the feature level that a worker needs for a job's task. Segments of videos have their job's level."""
+    if has_ranges and task.HasField("video"):
+        return max(level_of(task), VIDEO_RANGES)
     is_new_cut = task.HasField("video") and spec.feature_level >= CUTTING_LEVEL
     return max(level_of(task), CUTTING_LEVEL if is_new_cut else 0)

@@ -29,7 +29,7 @@ class RangeState:
     """The ranges of a job.
 
     Attributes:
-        source: what the manifest's entries are: a `list` of items, `shards`, or `listed_shards` in a file.
+        source: what the manifest's entries are: a `list` of items, `shards`, `listed_shards` in a file, or `videos`.
         planned: the entries that are in ranges so far.
         open: the unfinished ranges.
         pending: the estimated items in those.

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from zoofleet._inputs.ranges import unpack_results
 from zoofleet._outputs.updates.done_items import DONE_REASONS, done_count
+from zoofleet._wire.levels import VIDEO_RANGES
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import to_status
 from zoofleet.errors import AbortedError, JobNotFoundError, LeaseLostError, ZoofleetError
@@ -19,7 +20,7 @@ from zoofleet.scheduler.queue.quotas import too_many_bytes
 from zoofleet.scheduler.queue.records import RANGE_MARK, JobRecord, Lease, StagedItem, StoredResult
 from zoofleet.scheduler.queue.retention import make_room
 from zoofleet.scheduler.store import keys
-from zoofleet.v1 import ranges_pb2
+from zoofleet.v1 import ranges_pb2, video_ranges_pb2
 
 _COPY_SHARE: Final = 2
 """Results that a part has too are kept only while a quota is less than half used."""
@@ -40,6 +41,8 @@ class Commit:
         averages: terms of the job's moving averages; see `RangeState.parse`.
         refund: the seconds of device time that the tenant gets back if the lease ends.
         postpone: above 0 to end the lease, and continue the range after so many seconds.
+        video: the range's place among those of a video job.
+        awaited: the name of a handover. The lease then ends, and the range continues once that is there.
     """
 
     cursor: str
@@ -52,6 +55,8 @@ class Commit:
     averages: Mapping[str, float] = field(default_factory=dict)
     refund: float = 0.0
     postpone: float = 0.0
+    video: video_ranges_pb2.VideoRange = field(default_factory=video_ranges_pb2.VideoRange)
+    awaited: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +79,14 @@ class Ranges(JobControl):
 
     async def choose_mode(self, job_id: str, mode: str, reason: str, findings: str) -> JobRecord:
         """Set a job's mode unless it has one, as `choose_mode.lua` says, and return the job."""
-        fields = await self._store.run("choose_mode", job=job_id, mode=mode, reason=reason, findings=findings)
+        fields = await self._store.run(
+            "choose_mode",
+            job=job_id,
+            mode=mode,
+            reason=reason,
+            findings=findings,
+            worker_level=VIDEO_RANGES if mode == "videos" else 0,
+        )
         if not fields:
             raise job_not_found(job_id)
         return JobRecord.parse(job_id, to_hash(fields))
@@ -107,6 +119,11 @@ class Ranges(JobControl):
         if not fields or marker is None:
             raise LeaseLostError(f"lease {lease.token} is gone")
         return JobRecord.parse(lease.job_id, fields), marker.decode().split(" ", 2)[2]
+
+    async def handovers(self, job_id: str, names: Sequence[str]) -> dict[str, bytes]:
+        """Return those of some handovers that the ranges of a video job have left."""
+        values = await self._store.call("HMGET", keys.items(job_id), *(f"handover:{name}" for name in names))
+        return {name: value for name, value in zip(names, values, strict=True) if value is not None}
 
     async def keep_results(self, lease: Lease, packed: bytes) -> tuple[bytes, int]:
         """Store `RangeStep.results` for `ReadResults`. Return `Commit.reference` and `Commit.blob_bytes`."""
@@ -157,6 +174,10 @@ class Ranges(JobControl):
             from_cursor=commit.cursor,
             to_cursor=step.cursor,
             postpone_ms=milliseconds(commit.postpone) if commit.postpone else 0,
+            awaited=commit.awaited,
+            continued=" ".join(commit.video.after),
+            handover_name=commit.video.handover_name if step.video.HasField("handover") else "",
+            handover=step.video.handover,
             refund_us=round(commit.refund * 1e6),
             taken=step.item_count + len(commit.items) + sum(each.item_count for each in step.ranges),
             ran=step.item_count,
@@ -186,5 +207,10 @@ def _range_fields(ranges: Sequence[ranges_pb2.Range]) -> list[object]:
     return [
         value
         for each in ranges
-        for value in ("items" if each.items else "shards", each.item_count, RANGE_MARK + each.SerializeToString(), "")
+        for value in (
+            "items" if each.items or each.video.span else "shards",
+            each.item_count,
+            RANGE_MARK + each.SerializeToString(),
+            "",
+        )
     ]

@@ -58,6 +58,12 @@ class Staging:
                     write(File(name, data))
         self._storage.write(self._prefix + stage, part)
 
+    def read(self, stage: str) -> bytes:
+        """Return what `write` has stored; no bytes if it is gone."""
+        with suppress(NotFoundError), self._storage.open(self._prefix + stage) as file:
+            return file.read()
+        return b""
+
     def publish(self, entry: Mapping[str, Any], name: str) -> None:
         """Move a committed part to its name, unless that has been done.
 

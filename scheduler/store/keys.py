@@ -55,7 +55,9 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 it is large or the job is from a manifest; or a 0, its
                                 bytes, `:` and its file in the blob store; or a 1 and a
                                 serialized Range, with open:{index} -> its kind,
-                                remaining items and cursor
+                                remaining items and cursor; for ranges of videos,
+                                handover:{name} -> its bytes, and awaits:{name} -> the
+                                index of the postponed range that needs it
     job:{j}:ids         list    item ids by index                                       with job:{j}, upload expired
     job:{j}:window      list    item ids from the index `base` on, in place of `ids`    with job:{j}
                                 for a job from a manifest

@@ -8,21 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import io
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from concurrent.futures import Executor, Future
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import Executor
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import Any, BinaryIO, Final
 
-from zoofleet._storage.calls import Call
 from zoofleet._values.segment_items import failed_segment, segment_item, set_source, span_of
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import DeferredError, InternalError, InvalidArgumentError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.job_files import WorkerFiles
+from zoofleet.worker.api.video_file import FileProcess, open_video
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.ffmpeg.cut import cut_video
-from zoofleet.worker.video.decoder_client import DecoderProcess, DecoderThread
 
 __all__ = ["VideoCutting"]
 
@@ -31,9 +29,6 @@ _MIN_AT_ONCE: Final = 2
 
 _ATTEMPTS: Final = 3
 """How often a video is asked for whose server does not answer, before that is the error of what is left of it."""
-
-_READ_BYTES: Final = 1024 * 1024
-"""Most bytes that a process gets at once of a file that is elsewhere."""
 
 
 class VideoCutting:
@@ -83,32 +78,13 @@ class VideoCutting:
                     return
             await asyncio.sleep(next(pauses))
 
-    @asynccontextmanager
-    async def _opened(self, request: vision_pb2.CutVideoRequest) -> AsyncIterator[BinaryIO]:
-        media = request.item.media
-        if len(media) != 1 or not media[0].uri:
-            raise InvalidArgumentError(f"an item of a video job has {len(media)} media; accepted: one URI")
+    def _opened(self, request: vision_pb2.CutVideoRequest) -> AbstractAsyncContextManager[BinaryIO]:
         if not request.tasks:
             raise InvalidArgumentError("0 tasks; accepted: 1 or more")
-        call, files = Call(), self._files.of(request.item.tenant, request.item.job)
-        (version,) = files.versions(request.item)
-        opening = call.start(lambda: files.open(media[0].uri, version), self._threads)
-        try:
-            yield await asyncio.wrap_future(opening)
-        finally:
-            call.stop()
-            if opening.done():
-                self._threads.submit(_close, opening)  # waits for a thread that reads
-            else:
-                opening.add_done_callback(_close)
+        return open_video(self._files.of(request.item.tenant, request.item.job), request.item, self._threads)
 
 
-def _close(opening: Future[BinaryIO]) -> None:
-    if not opening.cancelled() and opening.exception() is None:
-        opening.result().close()
-
-
-class _Segments(DecoderThread[vision_pb2.Item]):
+class _Segments(FileProcess[vision_pb2.Item]):
     """Takes the segments of a video from the process that cuts it. `close` it in the end.
 
     Args:
@@ -122,28 +98,18 @@ class _Segments(DecoderThread[vision_pb2.Item]):
         self._name = request.item.item_id
         self._source = request.item.source
         self._start = start
-        self._file = file
-        descriptor, size = None, None
-        try:
-            descriptor = file.fileno()
-        except io.UnsupportedOperation:
-            size = file.seek(0, io.SEEK_END)
         request.first_frame = start
         work = functools.partial(
             cut_video,
-            size=size,
             request=request.SerializeToString(),
             max_pixels=config.resolved_frame_pixels(),
             max_bytes=config.max_item_bytes,
         )
-        super().__init__(
-            DecoderProcess(work, config.resolved_frame_pixels(), descriptor, bulk=True, max_bytes=config.max_item_bytes)
-        )
+        super().__init__(config, work, file)
 
     def _hear(self, kind: str, fields: dict[str, Any]) -> None:
-        if kind == "read":
-            self._read(fields["offset"], fields["size"])
-        elif kind == "segment":
+        super()._hear(kind, fields)
+        if kind == "segment":
             segment = vision_pb2.VideoSegment.FromString(self._process.data(fields))
             start, end = fields["start"], fields["end"]
             if not self._start <= start < end:
@@ -153,14 +119,3 @@ class _Segments(DecoderThread[vision_pb2.Item]):
             if self._source.name:
                 set_source(item, (self._source.name, self._source.version), fields["last_results"])
             self._take(item)
-
-    def _read(self, offset: int, size: int) -> None:
-        """Give the process a piece of the file."""
-        try:
-            self._file.seek(offset)
-            data = self._file.read(size if 0 < size < _READ_BYTES else _READ_BYTES)
-        except ZoofleetError as error:
-            self._error = error
-            self._process.break_off()
-        else:
-            asyncio.run_coroutine_threadsafe(self._process.put(data), self._loop).result()

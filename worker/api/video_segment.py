@@ -43,7 +43,8 @@ class Segments:
         self._config = config
         self._pipeline = pipeline
         self._residency = residency
-        self._turns = asyncio.Semaphore(max(config.resolved_threads(), _MIN_AT_ONCE))
+        self.at_once = max(config.resolved_threads(), _MIN_AT_ONCE)
+        self._turns = asyncio.Semaphore(self.at_once)
 
     async def run(
         self, task: VisionTask, item_id: str, item: vision_pb2.Item, deadline: int | None

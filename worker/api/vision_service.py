@@ -28,6 +28,7 @@ from zoofleet.worker.api.item_runner import LARGE_FILE_ITEMS, ItemRunner
 from zoofleet.worker.api.item_stream import ItemStream
 from zoofleet.worker.api.job_files import JobFiles, WorkerFiles
 from zoofleet.worker.api.range_call import RangeCall
+from zoofleet.worker.api.video_ranges.call import VideoRanges
 from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
@@ -68,6 +69,7 @@ class VisionService:
         large_files, segments = asyncio.Semaphore(LARGE_FILE_ITEMS), Segments(config, pipeline, residency)
         self._new_runner = functools.partial(ItemRunner, config, self._readers, large_files, pipeline, segments)
         self._cutting = VideoCutting(config, files, self._readers, pipeline.count_error)
+        self._video_ranges = VideoRanges(config, pipeline, residency, segments, files, self._readers)
         self._draining = draining
         self._streams: set[asyncio.Task[Any]] = set()
         self._named: dict[str, ItemStream] = {}
@@ -118,7 +120,15 @@ class VisionService:
         method = grpc.unary_stream_rpc_method_handler(
             self._run_range, ranges_pb2.RunRangeRequest.FromString, ranges_pb2.RunRangeResponse.SerializeToString
         )
-        return grpc.method_handlers_generic_handler("zoofleet.v1.Ranges", {"RunRange": method})
+        video = grpc.stream_stream_rpc_method_handler(
+            self._run_video_range, vision_pb2.Part.FromString, ranges_pb2.RunRangeResponse.SerializeToString
+        )
+        return grpc.method_handlers_generic_handler("zoofleet.v1.Ranges", {"RunRange": method, "RunVideoRange": video})
+
+    async def _run_video_range(self, parts: AsyncIterator[vision_pb2.Part], context: _Context) -> None:
+        async with aborting(context):
+            with self.admitted():
+                await self._video_ranges.serve(parts, context, self._draining)
 
     async def _run_range(self, request: ranges_pb2.RunRangeRequest, context: _Context) -> None:
         async with aborting(context):

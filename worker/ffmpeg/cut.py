@@ -16,7 +16,7 @@ from zoofleet.errors import UnavailableError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.ffmpeg.decode_file import Output, Source
 
-__all__ = ["cut_video"]
+__all__ = ["cut_video", "open_source"]
 
 _BUFFER_BYTES: Final = 1024 * 1024
 
@@ -42,8 +42,7 @@ def cut_video(
         max_bytes: bytes that a segment may have. One that is larger is sent as the error that says so.
         segment_frames: most frames of a segment.
     """
-    raw = _LocalFile(source, "rb") if size is None else _DistantFile(source, output, size)
-    file = cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
+    file = open_source(source, output, size)
     asked = vision_pb2.CutVideoRequest.FromString(request)
     name, tasks = asked.item.item_id, asked.tasks
     stream, legacy = stream_of(task.video for task in tasks), asked.feature_level < CUTTING_LEVEL
@@ -61,6 +60,12 @@ def cut_video(
             data = vision_pb2.VideoSegment(error=to_status(error)).SerializeToString()
         output.write_bytes("segment", data, start=start, end=end, last_results=video.last_results)
     return {}
+
+
+def open_source(source: int, output: Output, size: int | None) -> BinaryIO:
+    """Return the video of a process, given the first arguments of `cut_video`."""
+    raw = _LocalFile(source, "rb") if size is None else _DistantFile(source, output, size)
+    return cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
 
 
 class _LocalFile(io.FileIO):

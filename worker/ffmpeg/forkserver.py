@@ -93,7 +93,7 @@ def serve(descriptor: int) -> None:
     """Fork processes until whoever asks for them has gone, then kill those that are left."""
     import av.subtitles.stream  # noqa: F401 - PyAV would load it with the first video of each process
 
-    from zoofleet.worker.ffmpeg import cut, decode_live  # noqa: F401 - they load what the processes need
+    from zoofleet.worker.ffmpeg import cut, decode_live, read_file  # noqa: F401 - they load what the processes need
 
     for signal_number in (signal.SIGINT, signal.SIGTERM):  # a terminal sends them to all: the worker ends in good order
         signal.signal(signal_number, signal.SIG_IGN)

@@ -10,7 +10,7 @@ import pyarrow as pa
 from pyarrow import compute as pc
 
 from zoofleet._outputs.base import Layout
-from zoofleet._outputs.delta.log import JOB, KEY, DataFile, Snapshot
+from zoofleet._outputs.delta.log import CHECKPOINT, JOB, KEY, DataFile, Snapshot
 from zoofleet._outputs.guard import Charge
 from zoofleet._outputs.records import column_keys
 from zoofleet._outputs.updates.identity import ITEM_DIGITS, hashed, item_key, model_name_of, without_columns
@@ -40,7 +40,7 @@ class Carried:
 
     def __init__(self, table: Table, snapshot: Snapshot, new: NewRows, charge: Charge) -> None:
         self._table, self._snapshot, self._new, self._charge = table, snapshot, new, charge
-        self._columns = [name for name in snapshot.schema.names if name not in table.schema.names]
+        self._columns = [name for name in snapshot.schema.names if name not in (*table.schema.names, CHECKPOINT)]
         self._batches: list[Any] = []
         self._places: dict[tuple[bytes, int | None], int] = {}
         self._count = 0

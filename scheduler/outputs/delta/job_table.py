@@ -20,6 +20,7 @@ from zoofleet._outputs.updates.identity import ENTRY_KEYS, Entry, model_name_of
 from zoofleet._outputs.updates.precedence import conclusive_rows, keeps_stored, kept_notice
 from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet._values.recordings import has_time_range
 from zoofleet._wire.names import job_name
 from zoofleet._wire.sources import uri_name
 from zoofleet.scheduler.outputs.amend import Requeued
@@ -40,6 +41,7 @@ from zoofleet.scheduler.outputs.delta.rows import (
     with_column,
 )
 from zoofleet.scheduler.outputs.delta.table import Change, Table, selected
+from zoofleet.scheduler.outputs.delta.time_range import TimeRange
 from zoofleet.scheduler.outputs.folder import Folder
 from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.names import HashSet, Inventory
@@ -100,13 +102,13 @@ class JobTable:
             name = self._name([file]) + END * part.last
             self.table.delete(self._commit(name, lambda now, change: self._amend(now, change, file, requeued)).obsolete)
             return {"file": astuple(file), "committed": True}
-        return self.add_file(earlier, file, waits=bool(frames) or part.last)
+        return self.add_file(earlier, file, waits=part.last)
 
     def add_file(self, earlier: Sequence[PartEntry], file: DataFile, *, waits: bool = False) -> PartEntry:
         """Take a data file with the job's columns as the next part, and commit unless it `waits` for `finish`."""
         waiting = [*_uncommitted(earlier), file]
         # Commits get rarer as the job grows, which keeps their cost linear. Videos are replaced whole, at the end.
-        if waits or 4 * len(waiting) <= len(earlier) - len(waiting):
+        if waits or self._layout.of_frames or 4 * len(waiting) <= len(earlier) - len(waiting):
             return {"file": astuple(file), "committed": False}
         change = self._commit(self._name(waiting), lambda now, change: self._merge(now, change, waiting))
         # Obsolete files stay until the end, because a restored Redis may still count on them.
@@ -183,18 +185,22 @@ class JobTable:
         """Plan a commit that adds data files, and removes the rows that they replace and those that are gone."""
         present = {file.name for file in snapshot.files}
         staged = [file for file in staged if file.name not in present]
-        added = self._whole_videos(snapshot, change, staged) if self._layout.of_frames else staged
+        added, emptied = (
+            self._whole_videos(snapshot, change, staged) if self._layout.of_frames else (staged, HashSet([]))
+        )
         by_file = {file: self._index.compute(snapshot, file, is_own=True) for file in added}
         fingerprints = FingerprintSet(by_file[file] for file in added)
         if not self._layout.of_frames and (fingerprints.has_repeats or not all(map(len, by_file.values()))):
             added = self._distinct(snapshot, change, added)
         newer = self._newer(snapshot)
         gone = pruner.gone(snapshot, newer) if pruner else HashSet([])
-        stored = snapshot.files if len(gone) else self._index.overlapping(snapshot, fingerprints)
+        stored = snapshot.files if len(gone) or len(emptied) else self._index.overlapping(snapshot, fingerprints)
         if not is_last:
             self._index.save(by_file)
         added, new = self._admitted(snapshot, change, stored, added, newer)
         reruns_errors = is_last and self._succeeded and bool(self._manifest or pruner)
+        recording = self._job.spec.tasks[0].video.recording
+        time_range = TimeRange(recording, snapshot, added) if stored and has_time_range(recording) else None
 
         def select(rows: Any) -> Mask:
             keys = keys_in(rows)
@@ -211,6 +217,9 @@ class JobTable:
                 errors = has_no_source & mask_of(rows["error"].is_valid()) & mask_of(rows["video"].is_null())
                 earlier = is_older & mask_of(pc.not_equal(rows[JOB], job_name(self._job.job_id)))
                 replaced |= errors & same_input & earlier & of_models(rows, map(model_name_of, self._job.spec.tasks))
+            replaced |= emptied.has(keys) & is_older
+            if time_range is not None:
+                replaced = where(rows, replaced, time_range.covers)
             pruned = gone.has(item_parts(keys)) & ~replaced
             change.note += int(pruned.sum())
             return replaced | pruned
@@ -286,8 +295,14 @@ class JobTable:
                 change.obsolete.append(file.name)
         return files
 
-    def _whole_videos(self, snapshot: Snapshot, change: Change, staged: Sequence[DataFile]) -> list[DataFile]:
-        """Return the files with the videos' true keys. A job that ended early keeps only its complete videos."""
+    def _whole_videos(
+        self, snapshot: Snapshot, change: Change, staged: Sequence[DataFile]
+    ) -> tuple[list[DataFile], HashSet]:
+        """Return the files with the videos' true keys, and the keys of the videos that now have no rows.
+
+        Such a video is staged as one row without a frame. A job that ended early keeps only its complete videos.
+        """
+        rowless: set[str] = set()
         keys: dict[str, str] = {}
         ended: set[str] = set()
         failed: set[str] = set()
@@ -297,13 +312,18 @@ class JobTable:
                 for row in batch.filter(pc.or_(batch["source"].is_valid(), batch["error"].is_valid())).to_pylist():
                     entry = Entry.of(row)
                     (failed if entry.error else ended).add(row[KEY])
+                    if row["frame"] is None:
+                        rowless.add(row[KEY])
                     if entry.source:
                         keys[row[KEY]] = key_of(*entry.identity)
         kept = keys if self._succeeded else {key: keys[key] for key in keys if key in ended and key not in failed}
         distinct = {key: true for true, key in {true: key for key, true in kept.items()}.items()}
-        return self._with_keys(
-            snapshot, change, staged, lambda rows: map(distinct.get, rows[KEY].to_pylist()), self._manifest or None
-        )
+
+        def keys_of(rows: Any) -> Iterator[str | None]:
+            return map(distinct.get, pc.if_else(rows["frame"].is_valid(), rows[KEY], None).to_pylist())
+
+        emptied = HashSet([np.array([keys[key] for key in rowless - failed], np.bytes_)])
+        return self._with_keys(snapshot, change, staged, keys_of, self._manifest or None), emptied
 
     def _with_keys(
         self,

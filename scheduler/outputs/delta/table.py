@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -28,6 +28,7 @@ from zoofleet._outputs.delta.log import (
 )
 from zoofleet._outputs.records import column_keys
 from zoofleet._outputs.updates.identity import ENTRY_KEYS
+from zoofleet._values.recordings import has_time_range
 from zoofleet.errors import AbortedError, AlreadyExistsError, ZoofleetError
 from zoofleet.scheduler.outputs.delta.rows import Mask
 from zoofleet.scheduler.outputs.folder import Folder
@@ -77,6 +78,8 @@ class Table:
         self.schema = table_schema(layout)
         keys = column_keys(tuple(column.name for column in layout.columns))
         self._passed = dict(zip(keys, layout.columns, strict=True))
+        has_range = any(has_time_range(task.video.recording) for task in layout.tasks)
+        self._selecting = (*KEY_COLUMNS, "time", "pts") if has_range else KEY_COLUMNS
         self._report = report or (lambda *_: None)
 
     def snapshot(self) -> AbstractContextManager[Snapshot]:
@@ -182,9 +185,9 @@ class Table:
         change: Change,
         look: Callable[[Any], None] | None = None,
     ) -> None:
-        """Rewrite those files of which `select` chooses rows. It is given record batches of `KEY_COLUMNS`."""
+        """Rewrite those files of which `select` chooses rows. It gets `KEY_COLUMNS`, and times for a time range."""
         for file in files:
-            if (dropped := selected(snapshot, file, select)).any():
+            if (dropped := selected(snapshot, file, select, self._selecting)).any():
                 change.added += self.without(snapshot, file, dropped, change, look)
                 change.removed.append(file)
                 change.removed_rows += int(dropped.sum())
@@ -256,9 +259,11 @@ class Table:
                 self.folder.delete(name)
 
 
-def selected(snapshot: Snapshot, file: DataFile, select: Callable[[Any], Mask]) -> Mask:
-    """Return which rows of a data file a function of their `KEY_COLUMNS` chooses."""
-    return np.concatenate([np.zeros(0, np.bool_), *map(select, snapshot.batches(file, KEY_COLUMNS))])
+def selected(
+    snapshot: Snapshot, file: DataFile, select: Callable[[Any], Mask], columns: Sequence[str] = KEY_COLUMNS
+) -> Mask:
+    """Return which rows of a data file a function of some columns chooses."""
+    return np.concatenate([np.zeros(0, np.bool_), *map(select, snapshot.batches(file, columns))])
 
 
 def _widens(narrow: pa.DataType, wide: pa.DataType) -> bool:

@@ -237,10 +237,10 @@ def submit(
     if found.manifest_has_videos and annotate:
         raise typer.BadParameter("--annotate is for videos on this machine")
     video_tasks = tuple(replace(task, recording=recording) for task in in_videos(tasks, options))
-    if (since or until) and (destination.is_table or merges):
+    if (since or until) and merges and not destination.is_table:
         warn(
             "each video in the time range replaces all of its earlier results in the output, also those outside the "
-            "range; to keep them, use another output"
+            "range; to keep them, use --output-format delta"
         )
     output = destination.output
     if output is not None and (prune or prune_all) and paths:

@@ -7,14 +7,22 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, pairwise
 from pathlib import Path
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
 from zoofleet._catalog import ModelName
 from zoofleet._client.items import item_ids
 from zoofleet._client.skip_done import Skipper
 from zoofleet._media.sources import read_error
 from zoofleet._outputs.updates.identity import needs_by_source
-from zoofleet._values.recordings import describe, place
+from zoofleet._values.recordings import (
+    NO_FRAME_IN_RANGE,
+    check_clock,
+    describe,
+    has_time_range,
+    place,
+    place_repeating,
+    stated_overlap,
+)
 from zoofleet._values.segment_items import failed_segment, numbered, set_source, span_of
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._values.tasks import Task
@@ -24,6 +32,9 @@ from zoofleet._wire.limits import SEGMENT_FRAMES, SEGMENT_ID_BYTES
 from zoofleet._wire.sampling import stream_of
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
+
+if TYPE_CHECKING:
+    from zoofleet._media.video.cutting import VideoIndex
 
 __all__ = ["SegmentItems", "Videos", "video_tasks"]
 
@@ -112,6 +123,7 @@ class SegmentItems:
         videos.warnings.extend(dict.fromkeys(filter(None, (clock_warning(name, self._recording) for name in names))))
         self._placements: dict[str, vision_pb2.Placement] = {}
         self._previous: vision_pb2.Placement | None = None
+        self._last_read: tuple[Path, VideoIndex] | None = None
         self._videos = videos
         self._is_legacy = legacy
         self._tasks = tasks
@@ -137,9 +149,9 @@ class SegmentItems:
                 if self._recording.joined:
                     item.item_id, count = numbered(item.item_id, count), count + 1
                 yield item
-        has_range = self._recording.WhichOneof("since") or self._recording.WhichOneof("until")
+        has_range = has_time_range(self._recording)
         if has_range and len(self._cut) == len(self._files) > 0 and all(each.is_empty for each in self._cut.values()):
-            raise InvalidArgumentError("no frame is in the time range; check since, until and the time zone")
+            raise InvalidArgumentError(NO_FRAME_IN_RANGE)
 
     def _items(self, name: str, path: Path) -> Iterator[vision_pb2.Item]:
         end = 0
@@ -151,6 +163,8 @@ class SegmentItems:
         except (OSError, ValueError) as error:
             self._placements.setdefault(name, place(vision_pb2.Placement(), self._previous, self._recording))
             yield failed_segment(name, end, error if isinstance(error, ZoofleetError) else read_error(path, error))
+        if self._previous is not None:
+            check_clock(name, self._placements[name])
         self._previous = self._placements.get(name)
 
     def _read(self, name: str, file: BinaryIO) -> SegmentedVideo:
@@ -158,7 +172,7 @@ class SegmentItems:
 
         index = read_index(file, stream=self._stream, legacy=self._is_legacy)
         if self._recording.joined:
-            self._placements[name] = place(describe(name, index, self._recording), self._previous, self._recording)
+            self._placements[name] = self._place(name, file, index)
         placement = self._placements[name] if self._recording.joined else None
         video = self._cut[name] = SegmentedVideo(name, index, self._tasks, self._videos.segment_frames, placement)
         self._videos.seconds[name] = video.seconds
@@ -166,3 +180,15 @@ class SegmentItems:
         if index.warning:
             self._videos.warnings.append(f"{name}: {index.warning}")
         return video
+
+    def _place(self, name: str, file: BinaryIO, index: VideoIndex) -> vision_pb2.Placement:
+        from zoofleet._media.video.repeats import count_repeated, read_edge
+
+        own, previous = describe(name, index, self._recording), self._previous
+        last_read, self._last_read = self._last_read, (self._files[name], index)
+        if previous is None or last_read is None or not (overlap := stated_overlap(own, previous)):
+            return place(own, previous, self._recording)
+        with last_read[0].open("rb") as earlier:
+            tail = read_edge(earlier, last_read[1], overlap, at_end=True)
+        count = count_repeated(tail, read_edge(file, index, overlap, at_end=False), index.seconds, overlap)
+        return place_repeating(own, previous, self._recording, index, count)

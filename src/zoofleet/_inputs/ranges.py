@@ -46,6 +46,9 @@ from zoofleet.v1 import jobs_pb2, ranges_pb2, vision_pb2
 MAX_RANGE_BYTES: Final = 2 * 1024 * 1024
 """Bytes of items at which a range is full, so that it fits into one gRPC message."""
 
+MAX_STEP_BYTES: Final = 1024 * 1024 * 1024
+"""Maximum size of a serialized `RangeStep`, and of a request that carries its results."""
+
 _SOURCE_TAG: Final = bytes_field(vision_pb2.Item.SOURCE_FIELD_NUMBER, b"")[:1]
 _FRAMING_BYTES: Final = 32
 _SIZE: Final = struct.Struct(">I")

@@ -60,6 +60,7 @@ class FileKind(StrEnum):
     UNPAIRED = "unpaired"
     LINKED_FOLDER = "linked_folder"
     UNREADABLE = "unreadable"
+    OUTSIDE_TIME_RANGE = "outside_time_range"
     DONE = "done"
     DONE_BY_NAME = "done_by_name"
     DONE_NEW_COLUMNS = "done_new_columns"
@@ -80,6 +81,7 @@ _NOUNS: Final[Mapping[str, str]] = {
     FileKind.UNPAIRED: "image{s} without a second frame in the same folder",
     FileKind.LINKED_FOLDER: "linked folder{s}",
     FileKind.UNREADABLE: "unreadable path{s}",
+    FileKind.OUTSIDE_TIME_RANGE: "video{s} outside the time range",
     FileKind.DONE: "item{s} already done",
     FileKind.DONE_BY_NAME: "item{s} already done, matched by name only: changes cannot be detected",
     FileKind.DONE_NEW_COLUMNS: "item{s} already done, with new pass-through values",

@@ -96,11 +96,11 @@ def schema_of(layout: Layout) -> Any:
     return pa.schema([*own, *((key, column.arrow_type()) for key, column in passed_through(layout).items())])
 
 
-def batches_of(records: Iterable[Mapping[str, Any]], layout: Layout) -> Iterator[Any]:
-    """Yield records as `pyarrow.RecordBatch`es of `schema_of(layout)`."""
+def batches_of(records: Iterable[Mapping[str, Any]], layout: Layout, schema: Any = None) -> Iterator[Any]:
+    """Yield records as `pyarrow.RecordBatch`es of `schema_of(layout)`, or of a schema that extends it."""
     import pyarrow as pa
 
-    schema, columns = schema_of(layout), passed_through(layout)
+    schema, columns = schema or schema_of(layout), passed_through(layout)
 
     def row(record: Mapping[str, Any]) -> Mapping[str, Any]:
         values = {key: column.arrow_value(record.get(key)) for key, column in columns.items()}

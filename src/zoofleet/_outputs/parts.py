@@ -14,8 +14,9 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from zoofleet._outputs.records import attachment_of, harmless_name, record_of
+from zoofleet._outputs.records import attachment_of, frame_rows, harmless_name, record_of
 from zoofleet._values.results import Result
+from zoofleet._values.video import FrameResults
 from zoofleet.errors import DataLossError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
@@ -84,6 +85,13 @@ def read_stored(results: Iterable[bytes], *, arrays: bool) -> Iterator[Row]:
             result = Result(message.item_id, message.model, DataLossError(f"the stored result is corrupt: {error}"))
             record = record_of(result)
         yield place, result, record, harmless_name(result.item_id)
+
+
+def rows_of_frame(place: int, frame: FrameResults, *, arrays: bool) -> Iterator[Row]:
+    """Yield a row for each result of a frame, which came with the segment's result at `place`."""
+    name = f"{harmless_name(frame.video)[-80:]}-{frame.frame_index}"
+    for result, record in zip(frame.results, frame_rows(frame, arrays=arrays), strict=True):
+        yield place, result, record, name
 
 
 def with_files(

@@ -26,7 +26,7 @@ RESERVED_KEYS: Final = frozenset(
     "item model model_name error source source_version task_digest by_source task duration embedding masks areas "  # noqa: SIM905
     "keypoints keypoint_scores keypoint_names crop_model crop_labels crop_categories crop_scores crop_embeddings "
     "track_ids events lines zones video frame pts ticks key_frame results files annotated annotation_error manifest "
-    "image_id reused _key _job _job_time _manifest _types".split()
+    "image_id reused _checkpoint _key _job _job_time _manifest _types".split()
 ).union(*(kind.keys for kind in OUTCOME_KINDS.values()))
 """The keys that Zoofleet gives the records of jobs, in any format."""
 
@@ -111,9 +111,9 @@ def frame_rows(frame: FrameResults, *, arrays: bool = False) -> list[dict[str, A
         row["time"] = frame.time if arrays else rfc3339(frame.time)
     if frame.camera:
         row["camera"] = frame.camera
-    # Outages are known only where frames are read in order, as tracked ones are.
-    tracked = row if frame.recording_seconds is None else row | {"gap_seconds": round(frame.gap_seconds, 3)}
-    return [(tracked if "track_ids" in record else row) | record for record in _results(frame, arrays=arrays)]
+    # Outages are known only where frames are read in order, as those with counts are.
+    counted = row if frame.recording_seconds is None else row | {"gap_seconds": round(frame.gap_seconds, 3)}
+    return [(counted if "events" in record else row) | record for record in _results(frame, arrays=arrays)]
 
 
 def frame_record(frame: FrameResults, *, named: bool = False) -> dict[str, Any]:

@@ -84,15 +84,28 @@ class FramesInOrder:
 
     def add(self, result: vision_pb2.Result) -> Iterator[FrameResults]:
         """Take a segment's result, and yield the frames whose turn has come."""
-        name, start, end = span_of(result.item_id)
-        if (number := number_of(result.item_id)) is not None:
-            name, start, end = camera_of(name, self._layout), number, number + 1
-        place = self._places.get((name, result.model)) or self._begin(name, result.model)
+        place, start, end = self._locate(result)
         place.waiting[start] = end, result
         if self._only_tracked and place.tracker is None:
             place.next_frame = start
         while place.next_frame in place.waiting:
             yield from self._frames(place, place.next_frame)
+
+    def add_next(self, result: vision_pb2.Result) -> Iterator[FrameResults]:
+        """Yield the frames of a result whose turn is known to have come."""
+        place, start, end = self._locate(result)
+        place.waiting[start] = end, result
+        yield from self._frames(place, start)
+
+    def state_after(self, result: vision_pb2.Result) -> vision_pb2.RecordingState:
+        """Return the `Result.resume_from` of what follows the latest result of a recording and model."""
+        place, _, _ = self._locate(result)
+        return vision_pb2.RecordingState(
+            checkpoint=None if place.tracker is None else place.tracker.checkpoint(),
+            gap_seconds=place.gap,
+            video=place.video,
+            pts_seconds=place.pts,
+        )
 
     def rest(self) -> Iterator[FrameResults]:
         """Yield what still waits for segments that will not come, since the job has ended early."""
@@ -100,19 +113,34 @@ class FramesInOrder:
             for start in sorted(place.waiting):
                 yield from self._frames(place, start)
 
-    def _begin(self, name: str, model: str) -> _Place:
-        place = _Place()
+    def _locate(self, result: vision_pb2.Result) -> tuple[_Place, int, int]:
+        """Return a result's place, its position there, and the position after it."""
+        name, start, end = span_of(result.item_id)
+        if (number := number_of(result.item_id)) is not None:
+            name, start, end = camera_of(name, self._layout), number, number + 1
+        if (name, result.model) not in self._places:
+            self._places[name, result.model] = _Place(tracker=self._new_tracker(result.model))
+        return self._places[name, result.model], start, end
+
+    def _new_tracker(self, model: str) -> TrackedTask | None:
         task = self._tasks.get(model)
-        if task is not None and task.video.track:
-            place.tracker = TrackedTask(task.detect.score_threshold, task.video)
-        self._places[name, model] = place
-        return place
+        return TrackedTask(task.detect.score_threshold, task.video) if task is not None and task.video.track else None
+
+    def _resume(self, place: _Place, result: vision_pb2.Result) -> None:
+        state = result.resume_from
+        place.video, place.pts = state.video, state.pts_seconds
+        place.gap = state.gap_seconds if state.HasField("gap_seconds") else None
+        place.tracker = self._new_tracker(result.model)
+        if place.tracker is not None:
+            place.tracker.resume(state.checkpoint)
 
     def _frames(self, place: _Place, position: int) -> Iterator[FrameResults]:
         place.next_frame, result = place.waiting.pop(position)
         name, start, end = span_of(result.item_id)
         placement, is_joined = result.segment.placement, number_of(result.item_id) is not None
         camera = camera_of(name, self._layout)
+        if result.HasField("resume_from"):
+            self._resume(place, result)
         if name != place.video:
             place.video, place.pts = name, 0.0
             if place.gap is not None:

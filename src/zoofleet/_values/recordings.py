@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,8 +13,9 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from zoofleet._values.layouts import CAMERA, check_layout
-from zoofleet._values.video_names import YEARS, named_time, zone_of
+from zoofleet._values.layouts import CAMERA, EXAMPLE, check_layout
+from zoofleet._values.video_names import YEARS, has_scattered_time, named_time, zone_of
+from zoofleet._wire.sources import task_digest
 from zoofleet._wire.time_zones import time_zone
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -22,16 +24,17 @@ from zoofleet.v1.vision_pb2 import Placement
 if TYPE_CHECKING:
     from zoofleet._media.video.cutting import VideoIndex
 
-__all__ = [
-    "Recording",
-    "check_recording",
-    "describe",
-    "frames_in_range",
-    "place",
-]
-
-_TOLERANCE: Final = 1.5
+TOLERANCE: Final = 1.5
 """Seconds by which consecutive files may seem apart, because stated times are whole seconds."""
+
+ROUNDING: Final = 1e-5
+"""Times are rounded to microseconds, so a frame exactly on a limit may seem just before it."""
+
+NO_FRAME_IN_RANGE: Final = "no frame is in the time range; check since, until and the time zone"
+
+_MIN_OVERLAP: Final = 0.5
+_MAX_OVERLAP: Final = 60.0
+"""The overlaps of names, in seconds, at which two files are searched for repeated frames."""
 
 _UNKNOWN_GAP: Final = 3.0
 """Seconds assumed for an unreadable file between files without times: enough for tracks to end."""
@@ -41,7 +44,7 @@ _UNKNOWN_GAP: Final = 3.0
 class Recording:
     """Gives the frames of a video job clock time, and may join its files and select a time range.
 
-    In a Delta table, each video in the range replaces all of its earlier rows, also those outside the range.
+    With a manifest and a Delta table, a joined recording continues from the footage that the table already has.
 
     Attributes:
         joined: treat the files as one recording, so that sampling, tracks and counts continue across them.
@@ -129,6 +132,39 @@ def describe(name: str, index: VideoIndex, options: vision_pb2.Recording) -> Pla
     return own
 
 
+def check_clock(name: str, own: Placement) -> None:
+    """Raise InvalidArgumentError if a file after the first has its time only in a path that needs a layout."""
+    if own.frame_count and not own.HasField("stated_time") and has_scattered_time(name):
+        raise InvalidArgumentError(
+            f"{name!r} seems to have a time, without which outages in the recording cannot be seen; state it with "
+            f"--layout, such as {EXAMPLE!r}",
+            "layout",
+        )
+
+
+def stated_overlap(own: Placement, previous: Placement) -> float:
+    """Return the seconds by which names say that a file repeats the previous one; 0 unless that is worth a search."""
+    if not (own.is_named and previous.is_named and own.frame_count and previous.frame_count):
+        return 0.0
+    step = (own.stated_time.ToMicroseconds() - previous.stated_time.ToMicroseconds()) / 1e6
+    overlap = round(previous.lead_seconds + previous.duration_seconds - step, 6)
+    if previous.repeated_frame_count and overlap > -1:  # rounded names may hide a recorder's usual overlap
+        overlap = max(overlap, _MIN_OVERLAP)
+    return overlap if step > 0 and _MIN_OVERLAP <= overlap <= _MAX_OVERLAP else 0.0
+
+
+def place_repeating(
+    own: Placement, previous: Placement, options: vision_pb2.Recording, index: VideoIndex, count: int
+) -> Placement:
+    """Return where a file lies whose first `count` frames are the last ones of the previous file."""
+    shortened = copy.deepcopy(previous)
+    shortened.frame_count -= count
+    shortened.duration_seconds -= float(index.seconds[count]) + own.lead_seconds if count else 0.0
+    placed = place(own, shortened, options)
+    placed.repeated_frame_count = count
+    return placed
+
+
 def place(own: Placement, previous: Placement | None, options: vision_pb2.Recording) -> Placement:
     """Return where a file lies, given what `describe` returned (empty if it is unreadable) and the previous file."""
     placed = Placement()
@@ -144,12 +180,12 @@ def place(own: Placement, previous: Placement | None, options: vision_pb2.Record
     if not own.frame_count:
         return placed
     stated, lead = _time(own, "stated_time"), own.lead_seconds
-    gap = lead if lead > _TOLERANCE else 0.0
+    gap = lead if lead > TOLERANCE else 0.0
     if previous is not None and (before := _time(previous, "stated_time")) is not None and stated is not None:
         step = stated - before - previous.lead_seconds - previous.duration_seconds
-        if not own.is_named and (stated <= before or step < -_TOLERANCE):
+        if not own.is_named and (stated <= before or step < -TOLERANCE):
             stated = None  # tools that split a file copy its metadata, or write their own time
-        elif abs(step) > _TOLERANCE:
+        elif abs(step) > TOLERANCE:
             gap = step + lead if step > 0 else step
     if stated is not None:
         stated += lead
@@ -161,7 +197,7 @@ def place(own: Placement, previous: Placement | None, options: vision_pb2.Record
         placed.shift_seconds = expected - stated
     clock = stated + placed.shift_seconds if stated is not None and placed.HasField("shift_seconds") else expected
     if clock is not None:
-        continues = expected is not None and gap in (0, lead) and abs(clock - expected) <= _TOLERANCE
+        continues = expected is not None and gap in (0, lead) and abs(clock - expected) <= TOLERANCE
         placed.start_time.FromMicroseconds(round((expected if continues and expected else clock) * 1e6))
     if previous is not None:
         placed.gap_seconds = gap or (0.0 if previous.frame_count or stated is not None else _UNKNOWN_GAP)
@@ -181,10 +217,33 @@ def frames_in_range(seconds: npt.NDArray[np.float64], placement: Placement, opti
             "the time range needs the video's clock time, which neither its name nor its metadata has; pass "
             "--layout or --start-time, or give the range as durations from the start"
         )
-    # Times are rounded to microseconds, so a frame exactly on a limit may seem just before it.
-    limits = np.subtract(_limits(options, start or 0.0, placement.start_seconds), 1e-5)
+    limits = np.subtract(limits_in(placement, options), ROUNDING)
     first, end = np.searchsorted(seconds, limits).tolist()
-    return range(min(first, end), end)
+    return range(min(max(first, placement.repeated_frame_count), end), end)
+
+
+def has_time_range(options: vision_pb2.Recording) -> bool:
+    """Return whether `since` or `until` is set."""
+    return bool(options.WhichOneof("since") or options.WhichOneof("until"))
+
+
+def limits_in(placement: Placement, options: vision_pb2.Recording) -> tuple[float, float]:
+    """Return `since` and `until` in seconds from the start of a placed file. They may be infinite."""
+    return _limits(options, _time(placement, "start_time") or 0.0, placement.start_seconds)
+
+
+def clock_limits(options: vision_pb2.Recording) -> tuple[float, float]:
+    """Return `since` and `until` in seconds since the epoch. One that is not a clock time is infinite."""
+    since, until = _time(options, "since_time"), _time(options, "until_time")
+    return -math.inf if since is None else since, math.inf if until is None else until
+
+
+def recording_digest(task: vision_pb2.Task) -> str:
+    """Return the digest of a resolved task without its time range."""
+    unlimited = copy.deepcopy(task)
+    unlimited.video.recording.ClearField("since")
+    unlimited.video.recording.ClearField("until")
+    return task_digest(unlimited)
 
 
 def _limits(options: vision_pb2.Recording, start_time: float, start_seconds: float) -> tuple[float, float]:

@@ -19,7 +19,7 @@ from zoofleet._wire.packets import needed_packets
 from zoofleet._wire.sampling import rule
 from zoofleet._wire.status import to_status
 from zoofleet.errors import InvalidMediaError
-from zoofleet.v1 import vision_pb2
+from zoofleet.v1 import video_ranges_pb2, vision_pb2
 
 if TYPE_CHECKING:
     from zoofleet._media.video.cutting import Run, VideoIndex
@@ -53,6 +53,7 @@ class SegmentedVideo:
         seconds: the time from the first to the last frame in the tasks' time range.
         last_taken: the last frame that a task takes.
         last_results: the frame of each task's last result, or 0 if it has none, by its `sampling_digest`.
+        tasks_with_results: the places of the tasks that have a result.
         is_empty: whether the tasks take no frame.
 
     Raises:
@@ -85,6 +86,7 @@ class SegmentedVideo:
         self.is_empty = not len(self._taken)
         self.last_taken = 0 if self.is_empty else int(self._taken[-1])
         self.last_results = {sampling.digest: sampling.last_result() for sampling in self._samplings}
+        self.tasks_with_results = [place for place, each in enumerate(self._samplings) if each.has_result]
 
     def items(
         self, file: BinaryIO, first_frame: int = 0, on_packet: Callable[[], object] = lambda: None
@@ -99,21 +101,37 @@ class SegmentedVideo:
         Raises:
             InvalidMediaError: the file has changed, and lacks some of the packets.
         """
-        from zoofleet._media.video.cutting import Run, cut, runs_of
+        from zoofleet._media.video.cutting import Run, cut
 
         if not self._frames:
             if not first_frame:
                 end = self._frames.stop
                 yield self._item(Run(end, end, end, 0, 0), [])
             return
-        runs = runs_of(
+        runs = (run for run in self._runs() if run.start >= first_frame)
+        for run, packets in cut(file, self._index, runs, on_packet):
+            yield self._item(run, packets)
+
+    def outlines(self) -> Iterator[video_ranges_pb2.SpanSegment]:
+        """Yield the segments in the time range, each with where its packets are in the file."""
+        offsets = self._index.offsets
+        for run in self._runs():
+            yield video_ranges_pb2.SpanSegment(
+                item=self._item(run, None),
+                first_packet=run.first_packet,
+                packet_bytes=int(offsets[run.end_packet] - offsets[run.first_packet]),
+                seek_point=self._index.seek_points.get(run.first_packet),
+            )
+
+    def _runs(self) -> Iterator[Run]:
+        from zoofleet._media.video.cutting import runs_of
+
+        return runs_of(
             self._index,
             self._frames,
             self._limits_of,
             lambda start: min(sampling.first_needed(start) for sampling in self._samplings),
         )
-        for run, packets in cut(file, self._index, (run for run in runs if run.start >= first_frame), on_packet):
-            yield self._item(run, packets)
 
     def _limits_of(self, start: int) -> tuple[int, int]:
         """Return the latest end of a segment, and that of a segment within one group of pictures."""
@@ -130,22 +148,18 @@ class SegmentedVideo:
             limit = min(once, start + _MAX_FRAMES)
         return limit, min(twice, start + _MAX_FRAMES)
 
-    def _item(self, run: Run, packets: Sequence[EncodedPacket]) -> vision_pb2.Item:
+    def _item(self, run: Run, packets: Sequence[EncodedPacket] | None) -> vision_pb2.Item:
         index, segment = self._index, _segment(self._index, run, self._samplings)
         is_first, is_last = run.start <= self._frames.start, run.end == self._frames.stop
         for position in range(run.first_packet, run.end_packet):
             segment.packets.add(is_key=position in self._keys)
-        runs = [each for taken in segment.taken for each in needed_packets(segment, taken.frames)]
-        for position in range(len(packets)) if index.legacy else set().union(*runs):
-            packet = packets[position]
-            segment.packets[position].MergeFrom(
-                vision_pb2.VideoPacket(data=packet.data, pts=packet.pts, dts=packet.dts)
-            )
+        if packets is not None:
+            _add_packets(segment, packets, only_needed=not index.legacy)
         segment.is_last, segment.warning = is_last and not index.legacy, index.warning if is_first else ""
         damage = index.damage
         if self._placement is not None:
             segment.placement.CopyFrom(self._placement)
-            if self._placement.gap_seconds < 0 and packets:
+            if self._placement.gap_seconds < 0 and segment.packets:
                 damage = (
                     f"by its name, the file starts {-self._placement.gap_seconds:.0f} s before the previous one ends, "
                     "so objects may be counted twice; accepted in one recording: consecutive files of one camera"
@@ -153,6 +167,14 @@ class SegmentedVideo:
         if damage is not None and is_last:
             segment.error.CopyFrom(to_status(InvalidMediaError(damage)))
         return segment_item(self._name, 0 if is_first else run.start, len(index) if is_last else run.end, segment)
+
+
+def _add_packets(segment: vision_pb2.VideoSegment, packets: Sequence[EncodedPacket], *, only_needed: bool) -> None:
+    """Give a segment's packets their data, or only those that the taken frames are decoded from."""
+    runs = [each for taken in segment.taken for each in needed_packets(segment, taken.frames)]
+    for position in set().union(*runs) if only_needed else range(len(packets)):
+        packet = packets[position]
+        segment.packets[position].MergeFrom(vision_pb2.VideoPacket(data=packet.data, pts=packet.pts, dts=packet.dts))
 
 
 def _most(index: VideoIndex, tasks: Iterable[vision_pb2.Task], most_frames: int) -> int:
@@ -194,6 +216,10 @@ class _Sampling:
             [at for at, (pts, is_key) in times if takes(Times(earlier + at, pts, is_key)) and at in frames], np.int64
         )
         self._size, self._stride = window_of(task)
+
+    @property
+    def has_result(self) -> bool:
+        return len(self.frames) >= self._size
 
     def last_result(self) -> int:
         """Return the frame that completes the task's last result, or 0 if it has none."""

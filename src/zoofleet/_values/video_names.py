@@ -71,7 +71,8 @@ class NameCheck:
         if camera != first_camera:
             raise InvalidArgumentError(
                 f"{first!r} and {name!r} are from different cameras by their names, so they are not one recording; "
-                "submit each camera separately, or state what the names mean with --layout",
+                "submit each camera separately, or name it with {camera} in --layout, and pass --manifest and an "
+                "output that the cluster writes, such as --output-format delta",
                 "layout",
             )
 
@@ -82,6 +83,16 @@ def order_of(name: str, layout: str = "") -> tuple[float, list[list[str | int]]]
     if gopro := _GOPRO.match(file):  # its names have the chapter before the take
         file = f"G{gopro['take']}-{gopro['chapter'] or 0}"
     return named_time(name, vision_pb2.Recording(layout=layout)) or 0.0, list(map(natural_key, (*folders, file)))
+
+
+def has_scattered_time(name: str) -> bool:
+    """Return whether a path seems to have a time that only a layout can read."""
+    return _SCATTERED_TIME.search(_path(name)) is not None
+
+
+def series_of(name: str) -> str:
+    """Return a path without its time, which is what the consecutive files of a camera have in common."""
+    return _UNIX_TIME.sub("", _DATE_TIME.sub("", _path(name)))
 
 
 def camera_of(name: str, layout: str) -> str:

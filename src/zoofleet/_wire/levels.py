@@ -38,6 +38,9 @@ RANGES: Final = 5
 FILE_CHECKS: Final = 6
 """The level from which workers check the versions of files, and serve `WorkerFiles`."""
 
+VIDEO_RANGES: Final = 6
+"""The level from which workers serve `RunVideoRange`."""
+
 LEVEL: Final[int] = _RELEASED["newest"] + 1
 """The level of this version."""
 

@@ -7,7 +7,9 @@ from collections import abc as abc
 from google.protobuf import descriptor as descriptor
 from google.protobuf import message as message
 from google.protobuf.internal import containers as containers
+from google.rpc import status_pb2 as status_pb2
 from zoofleet.v1 import jobs_pb2 as jobs_pb2
+from zoofleet.v1 import video_ranges_pb2 as video_ranges_pb2
 from zoofleet.v1 import vision_pb2 as vision_pb2
 import builtins as builtins
 import sys
@@ -33,6 +35,7 @@ class Range(message.Message):
     IS_RETRY_FIELD_NUMBER: builtins.int
     WITNESS_FIELD_NUMBER: builtins.int
     DONE_OPTIONS_FIELD_NUMBER: builtins.int
+    VIDEO_FIELD_NUMBER: builtins.int
     items: builtins.bytes
     """A serialized `RangeItems`, compressed with zlib. Empty for whole shards."""
     item_count: builtins.int
@@ -51,6 +54,10 @@ class Range(message.Message):
     def witness(self) -> Witness:
         """Only in ranges of Zoofleet 0.5, which lack versions. A reader that finds another name or version declines the range."""
 
+    @builtins.property
+    def video(self) -> video_ranges_pb2.VideoRange:
+        """In a video job: its span, and its place among other ranges."""
+
     def __init__(
         self,
         *,
@@ -61,10 +68,11 @@ class Range(message.Message):
         is_retry: builtins.bool = ...,
         witness: Witness | None = ...,
         done_options: builtins.str = ...,
+        video: video_ranges_pb2.VideoRange | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["witness", b"witness"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["video", b"video", "witness", b"witness"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["by_items", b"by_items", "done_options", b"done_options", "is_retry", b"is_retry", "item_count", b"item_count", "items", b"items", "shards", b"shards", "witness", b"witness"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["by_items", b"by_items", "done_options", b"done_options", "is_retry", b"is_retry", "item_count", b"item_count", "items", b"items", "shards", b"shards", "video", b"video", "witness", b"witness"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -295,6 +303,74 @@ class RunRangeRequest(message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 @typing.final
+class RunVideoRangeRequest(message.Message):
+    """A range of a video job to run."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: builtins.int
+    RANGE_FIELD_NUMBER: builtins.int
+    STAGE_FIELD_NUMBER: builtins.int
+    HANDOVER_FIELD_NUMBER: builtins.int
+    ANALYZED_FIELD_NUMBER: builtins.int
+    FAILURE_FIELD_NUMBER: builtins.int
+    RETRIES_FIELD_NUMBER: builtins.int
+    SPAN_FRAMES_FIELD_NUMBER: builtins.int
+    WORKER_COUNT_FIELD_NUMBER: builtins.int
+    MAX_ITEM_BYTES_FIELD_NUMBER: builtins.int
+    WAITING_COUNT_FIELD_NUMBER: builtins.int
+    stage: builtins.str
+    """As in `RunRangeRequest`."""
+    handover: builtins.bytes
+    """The handover that the range continues. If unset, a span is only analyzed."""
+    analyzed: builtins.bytes
+    """The `VideoStep.analyzed` of an earlier call, so that the span is only tracked and encoded."""
+    retries: builtins.bool
+    """Whether a transient error ends the call with `VideoStep.retry`, instead of becoming a result."""
+    span_frames: builtins.int
+    """Maximum analyzed frames of a new span, unless it has only one segment."""
+    worker_count: builtins.int
+    """The workers that new spans should keep busy."""
+    max_item_bytes: builtins.int
+    """Maximum size of a segment."""
+    waiting_count: builtins.int
+    """As `Item.waiting_count`."""
+    @builtins.property
+    def job(self) -> jobs_pb2.Job:
+        """The job's name and spec."""
+
+    @builtins.property
+    def range(self) -> Range:
+        """The range."""
+
+    @builtins.property
+    def failure(self) -> status_pb2.Status:
+        """If set, the result of all segments or files, which are then not opened."""
+
+    def __init__(
+        self,
+        *,
+        job: jobs_pb2.Job | None = ...,
+        range: Range | None = ...,
+        stage: builtins.str = ...,
+        handover: builtins.bytes | None = ...,
+        analyzed: builtins.bytes = ...,
+        failure: status_pb2.Status | None = ...,
+        retries: builtins.bool = ...,
+        span_frames: builtins.int = ...,
+        worker_count: builtins.int = ...,
+        max_item_bytes: builtins.int = ...,
+        waiting_count: builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["_handover", b"_handover", "failure", b"failure", "handover", b"handover", "job", b"job", "range", b"range"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_handover", b"_handover", "analyzed", b"analyzed", "failure", b"failure", "handover", b"handover", "job", b"job", "max_item_bytes", b"max_item_bytes", "range", b"range", "retries", b"retries", "span_frames", b"span_frames", "stage", b"stage", "waiting_count", b"waiting_count", "worker_count", b"worker_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__handover: _TypeAlias = typing.Literal["handover"]  # noqa: Y015
+    _WhichOneofArgType__handover: _TypeAlias = typing.Literal["_handover", b"_handover"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__handover) -> _WhichOneofReturnType__handover | None: ...
+
+@typing.final
 class RunRangeResponse(message.Message):
     """Progress on a range."""
 
@@ -381,6 +457,7 @@ class RangeStep(message.Message):
     SKIPPED_FIELD_NUMBER: builtins.int
     WARNINGS_FIELD_NUMBER: builtins.int
     DAMAGED_SHARDS_FIELD_NUMBER: builtins.int
+    VIDEO_FIELD_NUMBER: builtins.int
     cursor: builtins.str
     """Where the next step starts; empty if the range ends with this one."""
     item_count: builtins.int
@@ -417,6 +494,10 @@ class RangeStep(message.Message):
     def damaged_shards(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """As in `Job.damaged_shards`."""
 
+    @builtins.property
+    def video(self) -> VideoStep:
+        """Set by `RunVideoRange`. The items are then segments."""
+
     def __init__(
         self,
         *,
@@ -433,9 +514,50 @@ class RangeStep(message.Message):
         skipped: abc.Mapping[builtins.str, builtins.int] | None = ...,
         warnings: abc.Iterable[builtins.str] | None = ...,
         damaged_shards: abc.Iterable[builtins.str] | None = ...,
+        video: VideoStep | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["video", b"video"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["cursor", b"cursor", "damaged_shards", b"damaged_shards", "error_count", b"error_count", "files", b"files", "item_count", b"item_count", "latest_error", b"latest_error", "part", b"part", "ranges", b"ranges", "results", b"results", "seconds", b"seconds", "sha256", b"sha256", "skipped", b"skipped", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["cursor", b"cursor", "damaged_shards", b"damaged_shards", "error_count", b"error_count", "files", b"files", "item_count", b"item_count", "latest_error", b"latest_error", "part", b"part", "ranges", b"ranges", "results", b"results", "seconds", b"seconds", "sha256", b"sha256", "skipped", b"skipped", "video", b"video", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class VideoStep(message.Message):
+    """What the step of a video range adds."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    HANDOVER_FIELD_NUMBER: builtins.int
+    ANALYZED_FIELD_NUMBER: builtins.int
+    RETRY_FIELD_NUMBER: builtins.int
+    ROW_COUNT_FIELD_NUMBER: builtins.int
+    ROW_ERROR_COUNT_FIELD_NUMBER: builtins.int
+    handover: builtins.bytes
+    """The range's handover. Unset if it has passed its `handover_name` on to a new range."""
+    analyzed: builtins.bytes
+    """If the request had no handover: the span's untracked results, as in `RangeStep.results`."""
+    row_count: builtins.int
+    """The rows of the part."""
+    row_error_count: builtins.int
+    """Those of them that are errors."""
+    @builtins.property
+    def retry(self) -> status_pb2.Status:
+        """A transient error, after which the range must run again."""
+
+    def __init__(
+        self,
+        *,
+        handover: builtins.bytes | None = ...,
+        analyzed: builtins.bytes = ...,
+        retry: status_pb2.Status | None = ...,
+        row_count: builtins.int = ...,
+        row_error_count: builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["_handover", b"_handover", "handover", b"handover", "retry", b"retry"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_handover", b"_handover", "analyzed", b"analyzed", "handover", b"handover", "retry", b"retry", "row_count", b"row_count", "row_error_count", b"row_error_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__handover: _TypeAlias = typing.Literal["handover"]  # noqa: Y015
+    _WhichOneofArgType__handover: _TypeAlias = typing.Literal["_handover", b"_handover"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__handover) -> _WhichOneofReturnType__handover | None: ...

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from zoofleet.v1 import ranges_pb2 as zoofleet_dot_v1_dot_ranges__pb2
+from zoofleet.v1 import vision_pb2 as zoofleet_dot_v1_dot_vision__pb2
 
 GRPC_GENERATED_VERSION = '1.72.2'
 GRPC_VERSION = grpc.__version__
@@ -40,6 +41,11 @@ class RangesStub(object):
                 request_serializer=zoofleet_dot_v1_dot_ranges__pb2.RunRangeRequest.SerializeToString,
                 response_deserializer=zoofleet_dot_v1_dot_ranges__pb2.RunRangeResponse.FromString,
                 _registered_method=True)
+        self.RunVideoRange = channel.stream_stream(
+                '/zoofleet.v1.Ranges/RunVideoRange',
+                request_serializer=zoofleet_dot_v1_dot_vision__pb2.Part.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_ranges__pb2.RunRangeResponse.FromString,
+                _registered_method=True)
 
 
 class RangesServicer(object):
@@ -60,12 +66,31 @@ class RangesServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RunVideoRange(self, request_iterator, context):
+        """Runs a range of a video job in one step. The request is a serialized `RunVideoRangeRequest` in parts.
+
+        Status codes:
+        INVALID_ARGUMENT     the files cannot be one recording, so the job fails
+        FAILED_PRECONDITION  this worker cannot encode the output, or cannot load a model other than the first
+        UNAVAILABLE          the worker is draining, or the first model's weights cannot be fetched
+        RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
+        INTERNAL             a fault of the worker
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RangesServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'RunRange': grpc.unary_stream_rpc_method_handler(
                     servicer.RunRange,
                     request_deserializer=zoofleet_dot_v1_dot_ranges__pb2.RunRangeRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_ranges__pb2.RunRangeResponse.SerializeToString,
+            ),
+            'RunVideoRange': grpc.stream_stream_rpc_method_handler(
+                    servicer.RunVideoRange,
+                    request_deserializer=zoofleet_dot_v1_dot_vision__pb2.Part.FromString,
                     response_serializer=zoofleet_dot_v1_dot_ranges__pb2.RunRangeResponse.SerializeToString,
             ),
     }
@@ -96,6 +121,33 @@ class Ranges(object):
             target,
             '/zoofleet.v1.Ranges/RunRange',
             zoofleet_dot_v1_dot_ranges__pb2.RunRangeRequest.SerializeToString,
+            zoofleet_dot_v1_dot_ranges__pb2.RunRangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RunVideoRange(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/zoofleet.v1.Ranges/RunVideoRange',
+            zoofleet_dot_v1_dot_vision__pb2.Part.SerializeToString,
             zoofleet_dot_v1_dot_ranges__pb2.RunRangeResponse.FromString,
             options,
             channel_credentials,

@@ -6,6 +6,7 @@ Ranges of a manifest job, which workers read, run and encode themselves."""
 from collections import abc as _abc
 from grpc import aio as _aio
 from zoofleet.v1 import ranges_pb2 as _ranges_pb2
+from zoofleet.v1 import vision_pb2 as _vision_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -43,6 +44,16 @@ class RangesStub:
       RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
       INTERNAL             a fault of the worker
     """
+    RunVideoRange: _grpc.StreamStreamMultiCallable[_vision_pb2.Part, _ranges_pb2.RunRangeResponse]
+    """Runs a range of a video job in one step. The request is a serialized `RunVideoRangeRequest` in parts.
+
+    Status codes:
+      INVALID_ARGUMENT     the files cannot be one recording, so the job fails
+      FAILED_PRECONDITION  this worker cannot encode the output, or cannot load a model other than the first
+      UNAVAILABLE          the worker is draining, or the first model's weights cannot be fetched
+      RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
+      INTERNAL             a fault of the worker
+    """
 
 @_typing.type_check_only
 class RangesAsyncStub(RangesStub):
@@ -55,6 +66,16 @@ class RangesAsyncStub(RangesStub):
     Status codes:
       FAILED_PRECONDITION  this worker cannot read the range, or cannot hold all of its models; send the items instead
       ABORTED              this worker cannot read the range's shard, but another one can
+      UNAVAILABLE          the worker is draining, or the first model's weights cannot be fetched
+      RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
+      INTERNAL             a fault of the worker
+    """
+    RunVideoRange: _aio.StreamStreamMultiCallable[_vision_pb2.Part, _ranges_pb2.RunRangeResponse]  # type: ignore[assignment]
+    """Runs a range of a video job in one step. The request is a serialized `RunVideoRangeRequest` in parts.
+
+    Status codes:
+      INVALID_ARGUMENT     the files cannot be one recording, so the job fails
+      FAILED_PRECONDITION  this worker cannot encode the output, or cannot load a model other than the first
       UNAVAILABLE          the worker is draining, or the first model's weights cannot be fetched
       RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
       INTERNAL             a fault of the worker
@@ -74,6 +95,22 @@ class RangesServicer(metaclass=_abc_1.ABCMeta):
         Status codes:
           FAILED_PRECONDITION  this worker cannot read the range, or cannot hold all of its models; send the items instead
           ABORTED              this worker cannot read the range's shard, but another one can
+          UNAVAILABLE          the worker is draining, or the first model's weights cannot be fetched
+          RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
+          INTERNAL             a fault of the worker
+        """
+
+    @_abc_1.abstractmethod
+    def RunVideoRange(
+        self,
+        request_iterator: _MaybeAsyncIterator[_vision_pb2.Part],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_ranges_pb2.RunRangeResponse], _abc.AsyncIterator[_ranges_pb2.RunRangeResponse]]:
+        """Runs a range of a video job in one step. The request is a serialized `RunVideoRangeRequest` in parts.
+
+        Status codes:
+          INVALID_ARGUMENT     the files cannot be one recording, so the job fails
+          FAILED_PRECONDITION  this worker cannot encode the output, or cannot load a model other than the first
           UNAVAILABLE          the worker is draining, or the first model's weights cannot be fetched
           RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
           INTERNAL             a fault of the worker

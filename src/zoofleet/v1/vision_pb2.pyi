@@ -952,6 +952,7 @@ class Result(message.Message):
     SOURCE_FIELD_NUMBER: builtins.int
     TASK_DIGEST_FIELD_NUMBER: builtins.int
     MODEL_NAME_FIELD_NUMBER: builtins.int
+    RESUME_FROM_FIELD_NUMBER: builtins.int
     EXTENDED_FIELD_NUMBER: builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: builtins.int
     item_id: builtins.str
@@ -1006,6 +1007,10 @@ class Result(message.Message):
     def source(self) -> Source:
         """In a job: the item's `source`, if it has one."""
 
+    @builtins.property
+    def resume_from(self) -> RecordingState:
+        """Of a segment in a job of ranges: the state before it, if that is known. It may come from an earlier job."""
+
     def __init__(
         self,
         *,
@@ -1023,12 +1028,13 @@ class Result(message.Message):
         source: Source | None = ...,
         task_digest: builtins.str = ...,
         model_name: builtins.str = ...,
+        resume_from: RecordingState | None = ...,
         extended: builtins.bool = ...,
         feature_level: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "tensors", b"tensors"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "resume_from", b"resume_from", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "tensors", b"tensors"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "feature_level", b"feature_level", "flow", b"flow", "item_id", b"item_id", "model", b"model", "model_name", b"model_name", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "feature_level", b"feature_level", "flow", b"flow", "item_id", b"item_id", "model", b"model", "model_name", b"model_name", "outcome", b"outcome", "precision", b"precision", "resume_from", b"resume_from", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = typing.Literal["error", "classification", "segmentation", "detections", "flow", "tensors", "segment"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = typing.Literal["outcome", b"outcome"]  # noqa: Y015
@@ -2665,6 +2671,7 @@ class Placement(message.Message):
     GAP_SECONDS_FIELD_NUMBER: builtins.int
     SHIFT_SECONDS_FIELD_NUMBER: builtins.int
     LEAD_SECONDS_FIELD_NUMBER: builtins.int
+    REPEATED_FRAME_COUNT_FIELD_NUMBER: builtins.int
     frame_count: builtins.int
     """The file's number of frames. 0 if it cannot be read."""
     duration_seconds: builtins.float
@@ -2681,6 +2688,8 @@ class Placement(message.Message):
     """What `Recording.start_time` adds to stated times."""
     lead_seconds: builtins.float
     """The duration of the frames before its first one that cannot be decoded without the previous file."""
+    repeated_frame_count: builtins.int
+    """The frames at its start that the previous file has too. They are not analyzed."""
     @builtins.property
     def stated_time(self) -> timestamp_pb2.Timestamp:
         """The start that its name or metadata states, if any."""
@@ -2702,14 +2711,51 @@ class Placement(message.Message):
         gap_seconds: builtins.float = ...,
         shift_seconds: builtins.float | None = ...,
         lead_seconds: builtins.float = ...,
+        repeated_frame_count: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "shift_seconds", b"shift_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "duration_seconds", b"duration_seconds", "earlier_frame_count", b"earlier_frame_count", "frame_count", b"frame_count", "gap_seconds", b"gap_seconds", "is_named", b"is_named", "lead_seconds", b"lead_seconds", "shift_seconds", b"shift_seconds", "start_seconds", b"start_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "duration_seconds", b"duration_seconds", "earlier_frame_count", b"earlier_frame_count", "frame_count", b"frame_count", "gap_seconds", b"gap_seconds", "is_named", b"is_named", "lead_seconds", b"lead_seconds", "repeated_frame_count", b"repeated_frame_count", "shift_seconds", b"shift_seconds", "start_seconds", b"start_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shift_seconds: _TypeAlias = typing.Literal["shift_seconds"]  # noqa: Y015
     _WhichOneofArgType__shift_seconds: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__shift_seconds) -> _WhichOneofReturnType__shift_seconds | None: ...
+
+@typing.final
+class RecordingState(message.Message):
+    """The state of one task between two segments of a video or recording."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    CHECKPOINT_FIELD_NUMBER: builtins.int
+    GAP_SECONDS_FIELD_NUMBER: builtins.int
+    VIDEO_FIELD_NUMBER: builtins.int
+    PTS_SECONDS_FIELD_NUMBER: builtins.int
+    gap_seconds: builtins.float
+    """The outages since its last frame. Unset before the first frame."""
+    video: builtins.str
+    """The video of the last segment, if the next one may continue it."""
+    pts_seconds: builtins.float
+    """The presentation time of the last frame in that video."""
+    @builtins.property
+    def checkpoint(self) -> Checkpoint:
+        """Its tracks and totals."""
+
+    def __init__(
+        self,
+        *,
+        checkpoint: Checkpoint | None = ...,
+        gap_seconds: builtins.float | None = ...,
+        video: builtins.str = ...,
+        pts_seconds: builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["_gap_seconds", b"_gap_seconds", "checkpoint", b"checkpoint", "gap_seconds", b"gap_seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_gap_seconds", b"_gap_seconds", "checkpoint", b"checkpoint", "gap_seconds", b"gap_seconds", "pts_seconds", b"pts_seconds", "video", b"video"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__gap_seconds: _TypeAlias = typing.Literal["gap_seconds"]  # noqa: Y015
+    _WhichOneofArgType__gap_seconds: _TypeAlias = typing.Literal["_gap_seconds", b"_gap_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gap_seconds) -> _WhichOneofReturnType__gap_seconds | None: ...
 
 @typing.final
 class Point(message.Message):

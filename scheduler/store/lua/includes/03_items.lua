@@ -54,3 +54,8 @@ local function source_field(item)
   end
   return ''
 end
+
+-- See 16_ranges.lua.
+local function is_range(job, index)
+  return redis.call('HEXISTS', key('job', job, 'items'), 'open:' .. index) == 1
+end

@@ -58,8 +58,12 @@ end
 
 -- Puts a run of items up for leasing in the lane of a tenant or in quarantine; where the job is paused, once it goes on.
 local function enqueue(lane, job, model, score, task, first, count)
+  local paused, mode = unpack(redis.call('HMGET', key('job', job), 'paused', 'mode'))
+  if mode == 'videos' then -- entries of one score are sorted as text, and spans wait for earlier ones
+    first = string.format('%010d', first)
+  end
   local entry = table.concat({job, task, first, count}, ':')
-  if redis.call('HEXISTS', key('job', job), 'paused') == 1 then
+  if paused then
     redis.call('ZADD', key('job', job, 'parked'), score, table.concat({lane, model, entry}, ' '))
     return
   end

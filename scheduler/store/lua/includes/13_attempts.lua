@@ -9,6 +9,10 @@ end
 
 -- Gives up an item that has had all its attempts.
 local function give_up(job, task, index, status)
+  if is_range(job, index) then -- it has no result of its own, so its next lease decides what becomes of its items
+    enqueue_alone(job, task, index, 0)
+    return
+  end
   local tasks = tonumber(redis.call('HGET', key('job', job), 'tasks'))
   local source = source_field(redis.call('HGET', key('job', job, 'items'), index) or '')
   local bytes = record_status(job, tasks, task, index, status .. source)

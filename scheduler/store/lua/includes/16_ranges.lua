@@ -7,10 +7,6 @@
 -- Added to the level in the queued names of a job of ranges. Older schedulers then find no worker for it.
 local RANGE_LEVEL = 100
 
-local function is_range(job, index)
-  return redis.call('HEXISTS', key('job', job, 'items'), 'open:' .. index) == 1
-end
-
 -- Adds the ranges or items in ARGV from `place` on to a job, each as: kind of range or ''; item count of a range, or id of
 -- an item; data; '' or the status that stands for an item's results. All are ranges, or none.
 --

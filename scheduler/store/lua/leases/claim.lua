@@ -168,10 +168,10 @@ local function lease(lane, model, entry, score)
     dequeue(lane, model, entry)
     return nil
   end
-  weight = tonumber(weight or 1)
+  weight, first = tonumber(weight or 1), tonumber(first)
   local last = first + count
   local indices, items, ids, after =
-    cut(job, tonumber(tasks), task, tonumber(first), tonumber(count), chunk_of(model, weight), has_ranges)
+    cut(job, tonumber(tasks), task, first, tonumber(count), chunk_of(model, weight), has_ranges)
   if not is_active(job) then
     return nil -- its last items were lost, and the entry went with the job
   end
@@ -207,7 +207,7 @@ local function lease(lane, model, entry, score)
   -- The unread part of a manifest is taken to be as long as the part that was read.
   local following = known * (expanding and 2 or 1) - after
   return {
-    token, job, tenant, tonumber(task), tonumber(first), attempts, task_bytes, indices, ids, items,
+    token, job, tenant, tonumber(task), first, attempts, task_bytes, indices, ids, items,
     redis.call('EXISTS', key('models'), key('heads', QUARANTINE)), trace or '', (split_pool(model)), following, base and 1 or 0,
   }, of_range and range_us or #indices * cost_of(model) * weight
 end

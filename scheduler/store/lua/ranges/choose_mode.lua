@@ -4,6 +4,7 @@
 -- @mode      `items`, or for ranges `RangeState.source`
 -- @reason
 -- @findings  those of the reader, or ''
+-- @worker_level  the feature level without which a server cannot take part in this mode, or 0
 --
 -- Returns the job's fields.
 
@@ -15,13 +16,14 @@ if expanding and items == '0' and not chosen then
     for task = 0, tasks - 1 do
       local pool, model = split_pool(redis.call('HGET', name, 'model:' .. task))
       local plain, level = string.match(pool, '^([^+]*)%+?(%d*)')
-      redis.call('HSET', name, 'model:' .. task, plain .. '+' .. (RANGE_LEVEL + (tonumber(level) or 0)) .. '/' .. model)
+      level = math.max(tonumber(level) or 0, worker_level)
+      redis.call('HSET', name, 'model:' .. task, plain .. '+' .. (RANGE_LEVEL + level) .. '/' .. model)
     end
     if findings ~= '' then
       redis.call('HSET', name, 'findings', findings)
     end
     -- Schedulers below level 5 have no ranges, so they must neither read the manifest nor write the output.
-    local level = math.max(tonumber(redis.call('HGET', name, 'level')) or 0, 5)
+    local level = math.max(tonumber(redis.call('HGET', name, 'level')) or 0, 5, worker_level)
     redis.call('HSET', name, 'level', level, 'output:staged', 0)
     redis.call('ZADD', key('expanding'), whole(now_ms() + 1000 + expanding_offset(job, true)), job)
     if has_output_to_come(job) then

@@ -7,6 +7,10 @@
 -- @from_cursor   where the step starts
 -- @to_cursor     where the next one starts; '' if the range ends
 -- @postpone_ms   above 0 to end the lease and continue the range after this time
+-- @awaited       name of a handover, to end the lease and continue the range once that is there; or ''
+-- @continued     names of the handovers that the range has waited for, separated by spaces
+-- @handover_name name of the handover that it leaves, or ''
+-- @handover
 -- @refund_us     device time that the tenant gets back if the lease ends
 -- @taken         items of the range that the step accounts for
 -- @ran           items that have their results in the step
@@ -28,6 +32,8 @@
 local MAX_NOTES = 10
 -- Weight of the earlier terms of a moving average.
 local KEPT = 0.9
+-- A range that waits for a handover is postponed by this time, and woken when the handover arrives.
+local HANDOVER_MS = 3600 * 1000
 
 local name, items, marker = key('job', job), key('job', job, 'items'), 'open:' .. index
 local lease = find_lease(token, job, '0', start)
@@ -45,7 +51,10 @@ if cursor ~= from_cursor then -- it may be here again because the first answer w
   end
   return is_in and answer() or {'GONE'}
 end
-local tenant, tasks, room = unpack(redis.call('HMGET', name, 'tenant', 'tasks', 'output:room'))
+local tenant, tasks, room, mode = unpack(redis.call('HMGET', name, 'tenant', 'tasks', 'output:room', 'mode'))
+if awaited ~= '' then
+  postpone_ms = HANDOVER_MS
+end
 local ends, count = to_cursor == '' and postpone_ms == '0', ran * tasks
 
 local function note()
@@ -105,6 +114,18 @@ local function refund()
   end
 end
 
+-- Queues the range that waits for a handover, if both are there.
+local function wake(handover_name)
+  local waiting = redis.call('HGET', items, 'awaits:' .. handover_name)
+  if waiting and redis.call('HEXISTS', items, 'handover:' .. handover_name) == 1 then
+    redis.call('HDEL', items, 'awaits:' .. handover_name)
+    if redis.call('ZREM', name .. ':postponed', '0:' .. waiting) == 1 then
+      enqueue_alone(job, 0, waiting, 0)
+      tell('work')
+    end
+  end
+end
+
 local bytes = log_results()
 if taken ~= '0' then
   redis.call('HDEL', name, 'hindrance')
@@ -133,10 +154,23 @@ if ends or postpone_ms ~= '0' then
   drop_lease(job, token)
   refund()
 end
+if awaited ~= '' then
+  redis.call('HSET', items, 'awaits:' .. awaited, index)
+  wake(awaited)
+elseif ends then
+  for used in string.gmatch(continued, '%S+') do
+    redis.call('HDEL', items, 'handover:' .. used)
+  end
+  if handover_name ~= '' then
+    redis.call('HSET', items, 'handover:' .. handover_name, handover)
+    wake(handover_name)
+  end
+end
 if count > tonumber(failed) then
   redis.call('DEL', key('faults', lease.worker))
 end
 if count_results(job, 0, count, failed, bytes, latest ~= '' and latest or nil) then
-  append(job, REST + entry_count, 1, is_retry == '1')
+  -- The ranges of videos queue up behind the others, so that cameras take turns.
+  append(job, REST + entry_count, mode == 'videos' and 0 or 1, is_retry == '1')
 end
 return answer(is_active(job) and exceeded(tenant, 0, tenant_limit, limit) or nil)

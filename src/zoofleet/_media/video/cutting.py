@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from itertools import chain, islice
 from typing import Any, BinaryIO, Final, cast
 
 import numpy as np
@@ -20,13 +22,16 @@ from av.packet import Packet
 from zoofleet._media.video.segments import CHECKED_KEYS, Codec, EncodedPacket, Position, is_predictable, stands_alone
 from zoofleet._media.video.sparse_reader import SparseReader
 from zoofleet._media.video.times import Times
-from zoofleet._media.video.videos import ANY_SIZE, VideoReader
+from zoofleet._media.video.videos import ANY_SIZE, FFMPEG_ERRORS, VideoReader
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
-__all__ = ["Run", "VideoIndex", "cut", "read_index", "runs_of"]
+__all__ = ["Run", "VideoIndex", "cut", "read_index", "read_packets", "runs_of"]
 
 _RUN_BYTES: Final = 16 * 1024 * 1024
 """Bytes of packets from which on a run takes no further key frame: half of what servers accept by default."""
+
+_SEEK_MARGIN: Final = 3
+"""Seconds before a packet to seek to, because containers without an index seek inexactly."""
 
 _LEAD_PACKETS: Final = 4096
 """More packets than come before the first key frame."""
@@ -50,6 +55,7 @@ class VideoIndex:
         creation_time: the container's tag of this name, or nothing.
         frame_rate: the frames per second that the container states, or 0.
         lead_seconds: the duration of earlier frames that cannot be decoded, because the file was cut from a longer one.
+        seek_points: the timestamp and byte offset of key packets, by their position.
     """
 
     codec: Codec
@@ -64,6 +70,7 @@ class VideoIndex:
     creation_time: str = ""
     frame_rate: float = 0.0
     lead_seconds: float = 0.0
+    seek_points: Mapping[int, Sequence[int]] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.packets)
@@ -191,26 +198,52 @@ def cut(
         InvalidMediaError: the file has changed, and lacks some of the packets.
     """
     file.seek(0)
-    reader = _Numbered(file, ANY_SIZE, on_packet, index.stream, index.legacy)
-    try:
-        packets = reader.numbered()
-        kept: deque[EncodedPacket] = deque()
-        first = 0  # position of the first one that is kept
+    with closing(_Numbered(file, ANY_SIZE, on_packet, index.stream, index.legacy)) as reader:
+        window = _Window(reader.numbered(), 0)
         for run in runs:
-            while first < run.first_packet and kept:
-                kept.popleft()
-                first += 1
-            while first + len(kept) < run.end_packet:
-                place, packet = next(packets, (0, None))
-                if packet is None:
-                    raise InvalidMediaError("the video was truncated while it was being read")
-                if place < run.first_packet:
-                    first = place + 1
-                else:
-                    kept.append(EncodedPacket(bytes(packet), packet.pts, packet.dts, packet.is_keyframe))
-            yield run, [kept[place] for place in range(run.end_packet - run.first_packet)]
-    finally:
-        reader.close()
+            yield run, window.take(range(run.first_packet, run.end_packet))
+
+
+def read_packets(
+    file: BinaryIO,
+    runs: Sequence[range],
+    seek_point: Sequence[int],
+    stream: int | None,
+    on_packet: Callable[[], object] = lambda: None,
+) -> Iterator[list[EncodedPacket]]:
+    """Yield runs of packets, given by their positions, without the video's index. Raises as `cut`.
+
+    With the `seek_point` of the first packet, the earlier ones are not read if the container can seek.
+    """
+    for seeks in (True, False) if seek_point and runs[0].start else (False,):
+        file.seek(0)
+        with closing(_Numbered(file, ANY_SIZE, on_packet, stream, legacy=False)) as reader:
+            packets = reader.numbered_from(*seek_point) if seeks else reader.numbered()
+            if packets is not None:
+                yield from map(_Window(packets, runs[0].start if seeks else 0).take, runs)
+                return
+
+
+class _Window:
+    """Takes runs of packets, which may overlap, from a sequence that starts at the position `first`."""
+
+    def __init__(self, packets: Iterator[Packet[Any]], first: int) -> None:
+        self._packets = packets
+        self._first = first
+        self._kept: deque[EncodedPacket] = deque()
+
+    def take(self, run: range) -> list[EncodedPacket]:
+        while self._first < run.start and self._kept:
+            self._kept.popleft()
+            self._first += 1
+        while self._first + len(self._kept) < run.stop:
+            if (packet := next(self._packets, None)) is None:
+                raise InvalidMediaError("the video was truncated while it was being read")
+            if self._first < run.start:
+                self._first += 1
+            else:
+                self._kept.append(EncodedPacket(bytes(packet), packet.pts, packet.dts, packet.is_keyframe))
+        return list(islice(self._kept, len(run)))
 
 
 class _Numbered(VideoReader):
@@ -223,6 +256,7 @@ class _Numbered(VideoReader):
         self.crop = ()  # no pixels are needed
         self._on_packet = on_packet
         self._sizes = array("q")
+        self._seek_points: dict[int, Sequence[int]] = {}
         self._first_times: list[tuple[int | None, bool]] = []
         """The pts of the first packets, and whether an edit list hides them."""
         context = self._stream.codec_context
@@ -237,16 +271,30 @@ class _Numbered(VideoReader):
             self._on_packet()
             if not isinstance(packet, str) and packet.size and (is_broadcast or not packet.is_corrupt):
                 packet.opaque = Position(len(self._sizes))
+                if packet.is_keyframe and packet.pts is not None and packet.pos is not None:
+                    self._seek_points[len(self._sizes)] = packet.pts, packet.pos
                 self._sizes.append(packet.size)
                 if len(self._first_times) < _LEAD_PACKETS:
                     self._first_times.append((packet.pts, packet.is_discard))
             yield packet
 
-    def numbered(self) -> Iterator[tuple[int, Packet[Any]]]:
-        """Yield the packets that are decoded, each with its position."""
+    def numbered(self) -> Iterator[Packet[Any]]:
+        """Yield the packets that are decoded."""
         for packet in self._packets(self._container):
             if not isinstance(packet, str) and packet.opaque is not None:
-                yield len(self._sizes) - 1, packet
+                yield packet
+
+    def numbered_from(self, pts: int, offset: int) -> Iterator[Packet[Any]] | None:
+        """Seek to one of `VideoIndex.seek_points`, and return the packets from there on. None if it is not found."""
+        with suppress(*FFMPEG_ERRORS):
+            self._container.seek(max(pts - round(_SEEK_MARGIN / self.time_base), 0), stream=self._stream)
+            packets = self.numbered()
+            for packet in packets:
+                if (packet.pts, packet.pos) == (pts, offset):
+                    return chain([packet], packets)
+                if (packet.pos or 0) > offset:
+                    break
+        return None
 
     def index(self) -> VideoIndex | None:
         """Return the index that follows from the packets, or None where they do not say enough."""
@@ -298,7 +346,9 @@ class _Numbered(VideoReader):
         depth = int((ranks - np.arange(len(packets))).max())
         offsets = np.concatenate([[0], np.cumsum(self._sizes)]).astype(np.int64)
         codec, lead = Codec.of(self._stream.codec_context, depth), self._lead(int(packets[0]), seconds)
-        return VideoIndex(codec, packets, seconds, is_key, offsets, damage, lead_seconds=lead)
+        return VideoIndex(
+            codec, packets, seconds, is_key, offsets, damage, lead_seconds=lead, seek_points=self._seek_points
+        )
 
     def _lead(self, first: int, seconds: npt.NDArray[np.float64]) -> float:
         """Return the duration of the unbroken run of frames that precedes the frame of packet `first`."""

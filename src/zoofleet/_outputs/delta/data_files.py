@@ -11,7 +11,7 @@ import pyarrow as pa
 from pyarrow import parquet
 
 from zoofleet._outputs.base import Layout
-from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST
+from zoofleet._outputs.delta.log import CHECKPOINT, JOB, KEY, MANIFEST
 from zoofleet._outputs.parquet import batches_of, schema_of
 from zoofleet._outputs.updates.identity import ENTRY_KEYS, hashed, item_key, unversioned
 
@@ -23,7 +23,12 @@ MODEL_DIGITS: Final = 8
 
 def table_schema(layout: Layout) -> pa.Schema:
     """Return the columns of a Parquet output, followed by the table's own."""
-    return pa.schema([*schema_of(layout), *((name, pa.string()) for name in (KEY, JOB, MANIFEST))])
+    return pa.schema([*_record_schema(layout), *((name, pa.string()) for name in (KEY, JOB, MANIFEST))])
+
+
+def _record_schema(layout: Layout) -> pa.Schema:
+    is_joined = any(task.video.recording.joined for task in layout.tasks)
+    return schema_of(layout).append(pa.field(CHECKPOINT, pa.binary())) if is_joined else schema_of(layout)
 
 
 def key_of(item_key: str, model: str) -> str:
@@ -39,7 +44,8 @@ def model_part(model: str) -> str:
 
 def table_batches(records: Iterable[Mapping[str, Any]], layout: Layout, job: str, manifest: str) -> Iterator[Any]:
     """Yield records as record batches of `table_schema`, given the names of their job and its manifest."""
-    return (with_table_columns(batch, layout, job, manifest) for batch in batches_of(records, layout))
+    batches = batches_of(records, layout, _record_schema(layout))
+    return (with_table_columns(batch, layout, job, manifest) for batch in batches)
 
 
 def with_table_columns(batch: pa.RecordBatch, layout: Layout, job: str, manifest: str) -> pa.RecordBatch:

@@ -40,6 +40,7 @@ from zoofleet._outputs.updates.whole_videos import WholeVideo, added_bytes
 from zoofleet.errors import AlreadyExistsError, FailedPreconditionError, InvalidArgumentError, NotFoundError
 
 KEY: Final = "_key"
+CHECKPOINT: Final = "_checkpoint"
 JOB: Final = "_job"
 MANIFEST: Final = "_manifest"
 """The table's own columns: a hash of the row's identity, and the job and manifest that last wrote the row."""

@@ -11,6 +11,7 @@ from zoofleet._outputs.updates.entry_blocks import EntryBlock, in_blocks
 from zoofleet._outputs.updates.identity import Entry
 
 _VIDEO_BYTES: Final = 512
+_MIXED: Final = "mixed"
 
 
 @dataclass(slots=True)
@@ -36,7 +37,9 @@ class WholeVideo:
             if whole.never_ran or frame.never_ran:
                 self.entry = located._replace(error="CancelledError", digest="", frame=None)
             else:
-                digest = whole.digest or frame.digest
+                # A job with a time range replaces only some frames. Such a mixture is never fresh.
+                is_mixed = whole.source and frame.source and whole.digest != frame.digest
+                digest = _MIXED if is_mixed else whole.digest or frame.digest
                 self.entry = located._replace(error=whole.error or frame.error, digest=digest, frame=None)
 
     def is_continued_by(self, frame: Entry) -> bool:

@@ -35,7 +35,7 @@ _ROLES: Final = {
         "CancelItems": _WORKER,
         "CutVideo": _WORKER,
     },
-    "zoofleet.v1.Ranges": {"RunRange": _WORKER},
+    "zoofleet.v1.Ranges": {"RunRange": _WORKER, "RunVideoRange": _WORKER},
     "zoofleet.v1.FileChecks": {"CheckFile": _WORKER},
     "zoofleet.v1.WorkerFiles": {"InspectFile": _WORKER},
     "zoofleet.v1.Jobs": {

@@ -1,0 +1,152 @@
+"""One leased range of a video job. The scheduler passes its handovers and results on without reading them.
+
+A span is analyzed at once, but tracked only after the span before it. If that has not ended by then, the results wait
+in the output's folder, and the range waits in Redis without a lease.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
+from typing import Any, Final
+
+import grpc.aio
+
+from zoofleet import errors
+from zoofleet._inputs.retries import is_throttled, retry_after
+from zoofleet._wire.limits import SEGMENT_FRAMES
+from zoofleet._wire.parts import split
+from zoofleet._wire.status import to_status
+from zoofleet.errors import UnavailableError, ZoofleetError
+from zoofleet.scheduler.dispatch.leased_range import DECLINES, DeclinedError, LeasedRange, persist
+from zoofleet.scheduler.dispatch.task_stream import StreamEnd
+from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
+from zoofleet.scheduler.queue.range_state import RANGE_SECONDS
+from zoofleet.scheduler.queue.ranges import Commit, Committed
+from zoofleet.scheduler.queue.records import JobRecord, ReadyResult
+from zoofleet.v1 import ranges_pb2, ranges_pb2_grpc, vision_pb2
+
+_MAX_SPAN_FRAMES: Final = 4096
+
+_DECLINED_SECONDS: Final = 5.0
+"""How long a worker that cannot run a job's range leaves the job to others."""
+
+
+class VideoRangeRun(LeasedRange):
+    """Takes a leased range of a video job to its end, or until it must wait for another."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._start = time.monotonic()
+
+    async def run(self) -> StreamEnd | None:
+        """Return None once the lease has ended, or how the worker's call ended if the lease must be released.
+
+        Raises:
+            LeaseLostError: the lease is gone.
+        """
+        job, self._cursor = await persist(lambda: self._queue.open_range(self._lease))
+        try:
+            await self._run(job)
+        except DeclinedError as reason:
+            await self._give_up(job, UnavailableError(f"a range did not complete on {self._worker.name}: {reason}"))
+        except grpc.aio.AioRpcError as error:
+            self._queue.counts.ranges["requeued"] += 1
+            end = StreamEnd.of(error)
+            if not isinstance(end.error, DECLINES):
+                return end
+            await self._decline(job, end.error)
+        return None
+
+    async def _run(self, job: JobRecord) -> None:
+        if self._lease.attempts >= 2 * self._config.max_attempts:
+            await self._give_up(job, errors.InternalError(f"{self._lease.attempts} attempts at a range have failed"))
+            return
+        request = self._request(job)
+        awaited = await self._add_handover(request)
+        if awaited and (self._cursor or not self._range.video.span):
+            await self._wait(job, awaited, self._cursor)
+            return
+        if staged := self._cursor:
+            request.analyzed = await self._staged(job, lambda staging: staging.read(staged))
+        while await self._attempt(job, request):
+            pass
+        if staged and not self._cursor:
+            with suppress(DeclinedError):  # otherwise it goes when the output ends
+                await self._staged(job, lambda staging: staging.discard(staged))
+
+    async def _attempt(self, job: JobRecord, request: ranges_pb2.RunVideoRangeRequest) -> bool:
+        """Call the worker, and return whether to call it again with the changed request."""
+        async with AsyncExitStack() as held:
+            step = await self._call(request, held)
+            if step.video.HasField("retry"):
+                request.retries = False
+                return not await self._retry(vision_pb2.Result(error=step.video.retry))
+            if request.HasField("handover"):
+                await self._store(job, step, f"{request.stage}-0")
+                self._queue.counts.ranges["worker"] += 1
+                return False
+            request.analyzed = step.video.analyzed
+            if awaited := await self._add_handover(request):
+                staged = f"{request.stage}-analyzed"
+                await self._staged(job, lambda staging: staging.write(staged, request.analyzed, {}))
+                await self._wait(job, awaited, staged)
+            return not awaited
+
+    def _request(self, job: JobRecord) -> ranges_pb2.RunVideoRangeRequest:
+        workers = max(len(self._context.fleet.view), 1)
+        rate = expected_rate(self._worker.item_seconds, [task.model for task in job.spec.tasks])
+        request = ranges_pb2.RunVideoRangeRequest(
+            job=self._spec(job),
+            range=self._range,
+            stage=f"{job.job_id}-{self._lease.token}",
+            retries=True,
+            span_frames=round(min(rate * RANGE_SECONDS, _MAX_SPAN_FRAMES)),
+            worker_count=workers,
+            max_item_bytes=self._config.max_item_bytes,
+            waiting_count=SEGMENT_FRAMES * job.unread // workers,
+        )
+        if self._lease.attempts >= self._config.max_attempts:
+            failure = errors.PoisonItemError(f"{self._lease.attempts} attempts at these frames have crashed a worker")
+            request.failure.CopyFrom(to_status(failure))
+        return request
+
+    async def _add_handover(self, request: ranges_pb2.RunVideoRangeRequest) -> str:
+        """Give a request the handover that its range continues, or return the name of one that is still missing."""
+        names = self._range.video.after
+        found = await persist(lambda: self._queue.handovers(self._lease.job_id, names)) if names else {}
+        if missing := [name for name in names if name not in found]:
+            return missing[-1]
+        request.handover = found[names[-1]] if names else self._range.video.start
+        return ""
+
+    async def _call(self, request: ranges_pb2.RunVideoRangeRequest, held: AsyncExitStack) -> ranges_pb2.RangeStep:
+        if request.analyzed:  # the device has nothing to do for it
+            self._on_started()
+        stub: Any = ranges_pb2_grpc.RangesStub(self._channel)
+        call = stub.RunVideoRange(split("", request.SerializeToString()), metadata=self._metadata())
+        self._chunk.sent = True
+        try:
+            return await self._receive(call, held)
+        finally:
+            call.cancel()
+
+    async def _retry(self, failed: vision_pb2.Result) -> bool:
+        """End the lease so that the range runs again later. Return False if it has no retries left."""
+        index, delay = self._lease.items[0].index, retry_after(failed) or 0.0
+        result = ReadyResult(index, True, b"", retry_after=delay, throttled=is_throttled(failed))
+        return not await persist(lambda: self._queue.retry(self._lease, [result]))
+
+    async def _decline(self, job: JobRecord, error: ZoofleetError) -> None:
+        if not isinstance(error, errors.InvalidArgumentError):  # another worker may be able to
+            await persist(lambda: self._queue.exclude(job.job_id, self._worker.worker_id, _DECLINED_SECONDS))
+            error = UnavailableError(f"{self._worker.name} cannot run the job's ranges: {error}")
+        await self._give_up(job, error)
+
+    async def _wait(self, job: JobRecord, name: str, cursor: str) -> None:
+        await self._commit(job, Commit(self._cursor, ranges_pb2.RangeStep(cursor=cursor), awaited=name))
+
+    async def _commit(self, job: JobRecord, commit: Commit) -> Committed:
+        commit = replace(commit, video=self._range.video, refund=RANGE_SECONDS - (time.monotonic() - self._start))
+        return await super()._commit(job, commit)

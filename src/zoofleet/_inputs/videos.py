@@ -1,0 +1,33 @@
+"""The videos of a manifest as the items of ranges."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zoofleet._inputs.formats import shortened
+from zoofleet._inputs.ranges import RangeItem
+from zoofleet._inputs.staged import status_result
+from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, SEGMENT_ID_BYTES
+from zoofleet._wire.status import from_status
+from zoofleet.errors import ZoofleetError
+from zoofleet.v1 import vision_pb2
+
+RANGE_VIDEOS: Final = 16
+"""Videos per range, unless they are joined. One worker indexes them, and any can then analyze their spans."""
+
+
+def video_name(item_id: str) -> str:
+    """Return a video's name, which leaves room for the frames of a segment."""
+    return shortened(item_id, MAX_ITEM_ID_BYTES - SEGMENT_ID_BYTES)
+
+
+def video_of(listed: RangeItem) -> tuple[vision_pb2.Item, ZoofleetError | None]:
+    """Return a listed video with its name and whole source, and the error of an invalid entry."""
+    name = video_name(listed.item_id)
+    if listed.status:
+        result = status_result(vision_pb2.Task(), name, listed.status)
+        return vision_pb2.Item(item_id=name, source=result.source), from_status(result.error)
+    item = listed.message()
+    item.item_id, item.is_listed = name, True
+    item.source.name = item.source.name or listed.item_id
+    return item, None

@@ -1,0 +1,83 @@
+"""Finds the frames that a recorder has written at the end of one file and again at the start of the next.
+
+Names have whole seconds, so they cannot tell a short overlap from rounding. The frames may have been encoded twice, so
+thumbnails are compared instead of packets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import BinaryIO, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from zoofleet._media.video.cutting import VideoIndex, cut, runs_of
+from zoofleet._media.video.segments import decode
+from zoofleet._media.video.videos import ANY_SIZE
+
+SIDE: Final = 32
+"""The width and height of a thumbnail."""
+
+_SLACK: Final = 1.2
+"""Seconds by which the true overlap may differ from the stated one."""
+
+_MIN_SECONDS: Final = 0.3
+"""In a shorter overlap, slow motion would pass for repeated frames."""
+
+_NOISE: Final = 12.0
+"""The largest difference of two thumbnails' pixels, of 255, that encoding a frame again explains."""
+
+_STILL: Final = 3.0
+"""The same for frames in which nothing visibly moves."""
+
+
+def read_edge(
+    file: BinaryIO,
+    index: VideoIndex,
+    overlap: float,
+    max_pixels: int = ANY_SIZE,
+    on_packet: Callable[[], object] = lambda: None,
+    *,
+    at_end: bool,
+) -> npt.NDArray[np.uint8]:
+    """Return thumbnails (N, SIDE, SIDE) of the first or last frames, enough for a stated overlap in seconds."""
+    distances = index.seconds[-1] - index.seconds if at_end else index.seconds
+    count = int((distances <= overlap + _SLACK).sum())
+    frames = range(len(index) - count, len(index)) if at_end else range(count)
+    places = {int(index.packets[frame]): place for place, frame in enumerate(frames)}
+    thumbnails = np.zeros((count, SIDE, SIDE), np.uint8)
+    runs = runs_of(index, frames, lambda _: (frames.stop, frames.stop), lambda start: start)
+    for run, packets in cut(file, index, runs, on_packet):
+        for position, frame in decode(index.codec, packets, max_pixels):
+            on_packet()
+            if (place := places.pop(run.first_packet + position, None)) is not None:
+                thumbnails[place] = frame.reformat(SIDE, SIDE, "gray", interpolation="AREA").to_ndarray()
+    return thumbnails
+
+
+def count_repeated(
+    tail: npt.NDArray[np.uint8], head: npt.NDArray[np.uint8], seconds: npt.NDArray[np.float64], overlap: float
+) -> int:
+    """Return how many of a file's first frames the previous file ends with. Neither file is repeated whole.
+
+    Args:
+        tail: the end of the previous file, from `read_edge`.
+        head: the start of this one.
+        seconds: (N,), the times of this file's frames.
+        overlap: the seconds by which their names say that they overlap.
+    """
+
+    def difference(count: int) -> float:
+        return float(np.abs(tail[-count:].astype(np.int16) - head[:count]).max(axis=(1, 2)).mean())
+
+    least = max(overlap - _SLACK, _MIN_SECONDS)
+    counts = [count for count in range(1, min(len(tail), len(head))) if seconds[count] >= least]
+    differences = {count: difference(count) for count in counts}
+    if not counts or (best := min(differences.values())) > _NOISE:
+        return 0
+    if max(differences.values()) <= _STILL:  # only the names can tell, and rounding explains less than a second
+        return min(counts, key=lambda count: abs(seconds[count] - overlap)) if overlap >= 1 else 0
+    count = min(counts, key=lambda count: (differences[count], abs(seconds[count] - overlap)))
+    # If the file only continues the previous one, the two frames at the border are the most alike.
+    return count if best < difference(1) or (best <= _STILL and min(overlap, seconds[count] + 0.05) >= 1) else 0

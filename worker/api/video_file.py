@@ -1,0 +1,167 @@
+"""Opens the videos of jobs, and has decoder processes read them.
+
+Only the worker knows where a file is, and may read it. A process gets the open file, or asks for each piece.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import io
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from concurrent.futures import Executor, Future
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, BinaryIO, Final, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from zoofleet._media.video.cutting import VideoIndex
+from zoofleet._media.video.repeats import SIDE
+from zoofleet._storage.calls import Call
+from zoofleet._wire.packets import needed_packets
+from zoofleet.errors import DataLossError, InternalError, InvalidArgumentError, ZoofleetError
+from zoofleet.v1 import video_ranges_pb2, vision_pb2
+from zoofleet.worker.api.job_files import JobFiles
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.ffmpeg.read_file import BLOCK_BYTES, parse_index, send_edge, send_index, send_packets
+from zoofleet.worker.video.decoder_client import DecoderProcess, DecoderThread
+
+_T = TypeVar("_T")
+_Work = Callable[..., dict[str, Any]]
+
+_READ_BYTES: Final = 1024 * 1024
+"""Maximum bytes of a remote file that a process gets at once."""
+
+
+@asynccontextmanager
+async def open_video(files: JobFiles, item: vision_pb2.Item, threads: Executor) -> AsyncIterator[BinaryIO]:
+    """Open the job's version of an item's video. Raises what `JobFiles.open` does."""
+    if len(item.media) != 1 or not item.media[0].uri:
+        raise InvalidArgumentError(f"an item of a video job has {len(item.media)} media; accepted: one URI")
+    call = Call()
+    (version,) = files.versions(item)
+    opening = call.start(lambda: files.open(item.media[0].uri, version), threads)
+    try:
+        yield await asyncio.wrap_future(opening)
+    finally:
+        call.stop()
+        if opening.done():
+            threads.submit(_close, opening)  # waits for a thread that reads
+        else:
+            opening.add_done_callback(_close)
+
+
+def _close(opening: Future[BinaryIO]) -> None:
+    if not opening.cancelled() and opening.exception() is None:
+        opening.result().close()
+
+
+class FileProcess(DecoderThread[_T]):
+    """Supplies a file to a process whose work takes `size`, as `cut_video` does. `close` it in the end."""
+
+    def __init__(self, config: WorkerConfig, work: _Work, file: BinaryIO) -> None:
+        self._file = file
+        descriptor, size = None, None
+        try:
+            descriptor = file.fileno()
+        except io.UnsupportedOperation:
+            size = file.seek(0, io.SEEK_END)
+        work, max_bytes = functools.partial(work, size=size), max(config.max_item_bytes, BLOCK_BYTES)
+        super().__init__(
+            DecoderProcess(work, config.resolved_frame_pixels(), descriptor, bulk=True, max_bytes=max_bytes)
+        )
+
+    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
+        if kind != "read":
+            return
+        try:
+            self._file.seek(fields["offset"])
+            data = self._file.read(fields["size"] if 0 < fields["size"] < _READ_BYTES else _READ_BYTES)
+        except ZoofleetError as error:
+            self._error = error
+            self._process.break_off()
+        else:
+            asyncio.run_coroutine_threadsafe(self._process.put(data), self._loop).result()
+
+
+class _Messages(FileProcess[bytes]):
+    """Joins the blocks that the functions of `read_file` send."""
+
+    def __init__(self, config: WorkerConfig, work: _Work, file: BinaryIO) -> None:
+        self._blocks: list[bytes] = []
+        super().__init__(config, work, file)
+
+    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
+        super()._hear(kind, fields)
+        if kind == "block":
+            self._blocks.append(self._process.data(fields))
+            if fields["is_last"]:
+                message, self._blocks = b"".join(self._blocks), []
+                self._take(message)
+
+
+@dataclass(frozen=True, slots=True)
+class VideoFiles:
+    """The videos of one job. Its methods raise the errors of the storage and of the decoder.
+
+    Attributes:
+        threads: open the files.
+        stream: the video stream that the tasks choose, or None for the default.
+    """
+
+    config: WorkerConfig
+    files: JobFiles
+    threads: Executor
+    stream: int | None
+
+    async def index(self, item: vision_pb2.Item) -> VideoIndex:
+        """Read a video to its end, and return its index."""
+        return parse_index(await self._message(item, send_index))
+
+    async def edge(self, item: vision_pb2.Item, overlap: float, *, at_end: bool) -> npt.NDArray[np.uint8]:
+        """Return what `read_edge` does."""
+        data = await self._message(item, functools.partial(send_edge, overlap=overlap, at_end=at_end))
+        return np.frombuffer(data, np.uint8).reshape(-1, SIDE, SIDE)
+
+    async def segments(
+        self, item: vision_pb2.Item, outlines: Sequence[video_ranges_pb2.SpanSegment]
+    ) -> AsyncGenerator[vision_pb2.Item]:
+        """Yield consecutive segments of a video with their packets. Raises DataLossError if these have changed."""
+        runs = [
+            range(each.first_packet, each.first_packet + len(each.item.media[0].segment.packets)) for each in outlines
+        ]
+        work = functools.partial(send_packets, runs=runs, seek_point=list(outlines[0].seek_point))
+        async with aclosing(self._messages(item, work)) as messages:
+            for outline in outlines:
+                yield _with_packets(outline, await anext(messages))
+
+    async def _message(self, item: vision_pb2.Item, work: _Work) -> bytes:
+        work = functools.partial(work, max_pixels=self.config.resolved_frame_pixels())
+        async with aclosing(self._messages(item, work)) as messages:
+            return await anext(messages)
+
+    async def _messages(self, item: vision_pb2.Item, work: _Work) -> AsyncGenerator[bytes]:
+        """Yield a process's messages. Asking for more than it sends is an error."""
+        async with open_video(self.files, item, self.threads) as file:
+            messages = _Messages(self.config, functools.partial(work, stream=self.stream), file)
+            try:
+                while (message := await messages.next()) is not None:
+                    yield message
+            finally:
+                await asyncio.shield(messages.close())
+        raise InternalError("the video decoder ended early")
+
+
+def _with_packets(outline: video_ranges_pb2.SpanSegment, message: bytes) -> vision_pb2.Item:
+    packets = vision_pb2.VideoSegment.FromString(message).packets
+    if sum(len(packet.data) for packet in packets) != outline.packet_bytes:
+        raise DataLossError("the video has changed since it was indexed")
+    item = vision_pb2.Item()
+    item.CopyFrom(outline.item)
+    segment = item.media[0].segment
+    runs = [each for taken in segment.taken for each in needed_packets(segment, taken.frames)]
+    for position in set().union(*runs):
+        segment.packets[position].MergeFrom(packets[position])
+    return item

@@ -1,0 +1,1 @@
+"""`RunVideoRange`: divides the files of a video job into spans, and analyzes those."""

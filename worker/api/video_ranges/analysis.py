@@ -1,0 +1,142 @@
+"""Reads a span's packets from its files, and runs the job's models on its frames. It does not track objects."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import aclosing
+
+from zoofleet._serving.faults import fault
+from zoofleet._values.segment_items import mark_last_result
+from zoofleet._wire import kinds
+from zoofleet._wire.deadlines import deadline_of
+from zoofleet._wire.limits import item_too_large
+from zoofleet._wire.sources import task_digest
+from zoofleet._wire.status import from_status
+from zoofleet.errors import FailedPreconditionError, ZoofleetError
+from zoofleet.v1 import ranges_pb2, video_ranges_pb2, vision_pb2
+from zoofleet.worker.api.draining import unless_draining
+from zoofleet.worker.api.video_file import VideoFiles
+from zoofleet.worker.api.video_ranges.failures import check_final
+from zoofleet.worker.api.video_segment import Segments
+from zoofleet.worker.api.vision_task import VisionTask
+from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.runtime.cache.model_cache import Residency
+
+
+class Analysis:
+    """The analysis of one span."""
+
+    def __init__(
+        self,
+        request: ranges_pb2.RunVideoRangeRequest,
+        span: video_ranges_pb2.VideoSpan,
+        files: VideoFiles,
+        pipeline: Pipeline,
+        residency: Residency,
+        segments: Segments,
+    ) -> None:
+        self._request = request
+        self._span = span
+        self._files = files
+        self._pipeline = pipeline
+        self._residency = residency
+        self._segments = segments
+        self._slots = asyncio.Semaphore(segments.at_once)
+        self._results: dict[tuple[int, int], bytes] = {}
+
+    async def run(self, on_started: Callable[[], Awaitable[None]], draining: asyncio.Event) -> list[bytes]:
+        """Return the serialized results, by segment and then by task. `on_started` follows the last one's start.
+
+        Raises:
+            RetryError: a segment has a transient error.
+            ZoofleetError: a model cannot be loaded.
+        """
+        tasks = await unless_draining(draining, self._load())
+        # Models that do not fit together take turns by span, and not by frame.
+        fit = all(self._residency.holds(task.model) for task in tasks.values())
+        passes = [tasks] if fit else [{place: task} for place, task in tasks.items()]
+        try:
+            for some in passes:
+                async with asyncio.TaskGroup() as group:
+                    await self._start_all(group, some)
+                    if some is passes[-1]:
+                        await on_started()
+        except BaseExceptionGroup as failed:
+            raise failed.exceptions[0] from None
+        return [self._results[key] for key in sorted(self._results)]
+
+    async def _load(self) -> dict[int, VisionTask]:
+        precision = kinds.precision_of(self._files.config.default_precision)
+        tasks = {}
+        for place, message in enumerate(self._request.job.tasks):
+            task = tasks[place] = VisionTask.from_resolved(*kinds.resolve(message, precision), bulk=True)
+            if self._request.HasField("failure"):
+                continue
+            try:
+                await self._residency.load(task.model)
+            except ZoofleetError as error:  # the queue knows a range by its first model only
+                raise (FailedPreconditionError(str(error)) if place else error) from None
+            self._pipeline.waiting[task.model] = self._request.waiting_count
+        return tasks
+
+    async def _start_all(self, group: asyncio.TaskGroup, tasks: Mapping[int, VisionTask]) -> None:
+        number = 0
+        for file in self._span.files:
+            async with aclosing(self._read(file)) as items:
+                async for item, error in items:
+                    for place, task in tasks.items():
+                        await self._slots.acquire()
+                        group.create_task(self._run(number, place, task, item, error, deadline_of(file.item)))
+                    number += 1
+
+    async def _read(
+        self, file: video_ranges_pb2.SpanFile
+    ) -> AsyncGenerator[tuple[vision_pb2.Item, ZoofleetError | None]]:
+        """Yield each segment of a file with its packets, or with the reason why it has none."""
+        request = self._request
+        failure = from_status(request.failure) if request.HasField("failure") else None
+        limit = min(request.max_item_bytes, self._files.config.max_item_bytes)
+        async with aclosing(self._files.segments(file.item, list(filter(_is_read, file.segments)))) as segments:
+            for outline in file.segments:
+                item = outline.item
+                if failure is None and _is_read(outline):
+                    try:
+                        item = await anext(segments)
+                    except ZoofleetError as error:
+                        failure = error
+                size = item.ByteSize()
+                yield item, item_too_large(size, limit) if size > limit else failure
+
+    async def _run(
+        self,
+        number: int,
+        place: int,
+        task: VisionTask,
+        item: vision_pb2.Item,
+        failure: ZoofleetError | None,
+        deadline: int | None,
+    ) -> None:
+        try:
+            if failure is None:
+                result = await self._segments.run(task, item.item_id, item, deadline)
+        except ZoofleetError as error:
+            failure = error
+        except Exception:  # noqa: BLE001 - one segment must not end the others
+            failure = fault("a segment")
+        finally:
+            self._slots.release()
+        if failure is not None:
+            self._pipeline.count_error(failure)
+            result = task.failed(item.item_id, failure)
+            check_final(self._request, result)
+        message = self._request.job.tasks[place]
+        result.model_name, result.task_digest = message.model_name, task_digest(message)
+        if item.HasField("source"):
+            result.source.CopyFrom(item.source)
+            mark_last_result(result.source, message)
+        self._results[number, place] = result.SerializeToString()
+
+
+def _is_read(outline: video_ranges_pb2.SpanSegment) -> bool:
+    return any(taken.frames for taken in outline.item.media[0].segment.taken)

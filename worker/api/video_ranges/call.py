@@ -1,0 +1,136 @@
+"""Serves `RunVideoRange`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import zlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import Executor
+from typing import Any
+
+import grpc.aio
+from google.protobuf.message import DecodeError
+
+from zoofleet._inputs.ranges import MAX_STEP_BYTES, pack_results, unpack_results
+from zoofleet._outputs.range_parts import encode_range_part
+from zoofleet._wire.parts import split
+from zoofleet._wire.sampling import stream_of
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.v1 import ranges_pb2, video_ranges_pb2, vision_pb2
+from zoofleet.worker.api.draining import unless_draining
+from zoofleet.worker.api.job_files import WorkerFiles
+from zoofleet.worker.api.video_file import VideoFiles
+from zoofleet.worker.api.video_ranges.analysis import Analysis
+from zoofleet.worker.api.video_ranges.encoding import SpanEncoder
+from zoofleet.worker.api.video_ranges.failures import RetryError
+from zoofleet.worker.api.video_ranges.indexing import Indexing
+from zoofleet.worker.api.video_segment import Segments
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.runtime.cache.model_cache import Residency
+
+
+class VideoRanges:
+    """Runs the ranges of video jobs.
+
+    Args:
+        config: the worker's settings.
+        pipeline: does the work.
+        residency: loads the models.
+        segments: decodes and analyzes segments.
+        files: the files that the operator allows.
+        threads: the threads that open them.
+    """
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        pipeline: Pipeline,
+        residency: Residency,
+        segments: Segments,
+        files: WorkerFiles,
+        threads: Executor,
+    ) -> None:
+        self._config = config
+        self._pipeline = pipeline
+        self._residency = residency
+        self._segments = segments
+        self._files = files
+        self._threads = threads
+        self._ending = asyncio.Lock()
+        """Held by the range that has asked for a successor, so that a worker never takes more than two."""
+
+    async def serve(
+        self,
+        parts: AsyncIterator[vision_pb2.Part],
+        context: grpc.aio.ServicerContext[Any, Any],
+        draining: asyncio.Event,
+    ) -> None:
+        """Serve a call. Raises the errors that ranges.proto lists."""
+        request = await unless_draining(draining, _receive(parts))
+        job = request.job
+        await asyncio.to_thread(encode_range_part, job, "", [])  # it may lack a package
+        stream = stream_of(task.video for task in job.tasks)
+        files = VideoFiles(self._config, self._files.of(job.tenant, job.name), self._threads, stream)
+        has_asked = False
+
+        async def ask_for_next() -> None:
+            nonlocal has_asked
+            has_asked = await self._ending.acquire()
+            await context.write(ranges_pb2.RunRangeResponse(is_started=True))
+
+        try:
+            if request.range.video.span:
+                step = await self._run_span(request, files, ask_for_next, draining)
+            else:
+                await ask_for_next()
+                step = await unless_draining(draining, Indexing(request, files, self._pipeline.count_error).run())
+        except RetryError as failure:
+            step = ranges_pb2.RangeStep(video=ranges_pb2.VideoStep(retry=failure.status))
+        finally:
+            if has_asked:
+                self._ending.release()
+        step.video.SetInParent()  # an empty message would have no part
+        for part in split("", step.SerializeToString()):
+            await context.write(ranges_pb2.RunRangeResponse(part=part))
+
+    async def _run_span(
+        self,
+        request: ranges_pb2.RunVideoRangeRequest,
+        files: VideoFiles,
+        on_started: Callable[[], Awaitable[None]],
+        draining: asyncio.Event,
+    ) -> ranges_pb2.RangeStep:
+        start = time.monotonic()
+        try:
+            span = video_ranges_pb2.VideoSpan.FromString(zlib.decompress(request.range.video.span))
+        except (zlib.error, DecodeError):
+            raise InvalidArgumentError("the range's span is not a compressed VideoSpan", "range.video.span") from None
+        if request.analyzed:
+            results = await asyncio.to_thread(unpack_results, request.analyzed)
+        else:
+            analysis = Analysis(request, span, files, self._pipeline, self._residency, self._segments)
+            results = await analysis.run(on_started, draining)
+        if request.HasField("handover"):
+            step = await asyncio.to_thread(SpanEncoder(request, span).encode, results)
+        else:
+            step = ranges_pb2.RangeStep()
+            step.video.analyzed = await asyncio.to_thread(pack_results, results)
+        step.seconds = time.monotonic() - start
+        return step
+
+
+async def _receive(parts: AsyncIterator[vision_pb2.Part]) -> ranges_pb2.RunVideoRangeRequest:
+    data = bytearray()
+    async for part in parts:
+        data += part.data
+        if len(data) > MAX_STEP_BYTES:
+            raise InvalidArgumentError(f"the request has over {len(data)} bytes; accepted: {MAX_STEP_BYTES}")
+    try:
+        request = ranges_pb2.RunVideoRangeRequest.FromString(bytes(data))
+    except DecodeError:
+        raise InvalidArgumentError("the parts are not a serialized RunVideoRangeRequest") from None
+    if not request.job.tasks:
+        raise InvalidArgumentError("the job has no tasks; a range needs at least one", "job.tasks")
+    return request

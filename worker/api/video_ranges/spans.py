@@ -1,0 +1,79 @@
+"""Groups segments into spans, and decides which spans wait for others."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from zoofleet._wire.limits import SEGMENT_FRAMES
+from zoofleet.v1 import ranges_pb2, vision_pb2
+from zoofleet.v1.video_ranges_pb2 import IndexHandover, SpanFile, SpanSegment, VideoRange, VideoSpan
+
+_MAX_SEGMENTS: Final = 32
+"""Limits the time for decoding, which the number of analyzed frames does not tell."""
+
+
+def span_ranges(
+    request: ranges_pb2.RunVideoRangeRequest, files: Sequence[SpanFile], state: IndexHandover
+) -> Iterator[ranges_pb2.Range]:
+    """Yield the ranges that analyze whole files, and note in `state` what the next span waits for."""
+    tasks = request.job.tasks
+    is_joined = tasks[0].video.recording.joined
+    is_ordered = is_joined or any(task.video.track for task in tasks)
+    for number, (span, is_continued) in enumerate(_spans(files, _span_frames(request, files), is_joined=is_joined)):
+        segments = [segment for file in span.files for segment in file.segments]
+        video = VideoRange(span=zlib.compress(span.SerializeToString(), 1))
+        # The row with a video's source marks it as complete, so it must be stored after all others.
+        if is_ordered or not is_continued or any(map(_has_last_result, segments)):
+            video.after.extend(state.after)
+            video.start = state.start
+            state.ClearField("after")
+            state.ClearField("start")
+        if is_continued:
+            video.handover_name = f"{request.stage}-{number}"
+            state.after.append(video.handover_name)
+        yield ranges_pb2.Range(video=video, item_count=len(segments))
+
+
+def _spans(files: Sequence[SpanFile], max_frames: int, *, is_joined: bool) -> Iterator[tuple[VideoSpan, bool]]:
+    """Yield spans, each with whether the next one continues its video or recording."""
+    span, sizes = VideoSpan(), list[int]()
+    is_split = False
+    for file in files:
+        for place, segment in enumerate(file.segments):
+            is_full = sum(sizes) + _frames_of(segment) > max_frames or len(sizes) == _MAX_SEGMENTS
+            # Otherwise, this file would wait for the previous one.
+            ends_split_file = is_split and not place and not is_joined
+            if sizes and (is_full or ends_split_file):
+                is_split = bool(place)
+                yield span, is_joined or is_split
+                span, sizes = VideoSpan(), []
+            if not place or not sizes:
+                span.files.add(item=file.item)
+            span.files[-1].segments.append(segment)
+            sizes.append(_frames_of(segment))
+    if sizes:
+        yield span, is_joined
+
+
+def _span_frames(request: ranges_pb2.RunVideoRangeRequest, files: Sequence[SpanFile]) -> int:
+    if any(map(_has_large_results, request.job.tasks)):
+        return 1
+    if request.worker_count < 2:
+        return request.span_frames
+    share = sum(_frames_of(segment) for file in files for segment in file.segments) // (2 * request.worker_count)
+    return min(request.span_frames, max(share, SEGMENT_FRAMES))
+
+
+def _has_large_results(task: vision_pb2.Task) -> bool:
+    is_dense = task.WhichOneof("options") in ("segment", "estimate_flow", "infer")
+    return is_dense or task.detect.crop_task.classify.embed or bool(task.detect.tile_size)
+
+
+def _frames_of(segment: SpanSegment) -> int:
+    return max((len(taken.frames) for taken in segment.item.media[0].segment.taken), default=0)
+
+
+def _has_last_result(segment: SpanSegment) -> bool:
+    return not segment.item.source.partial or bool(segment.item.source.ending_samplings)

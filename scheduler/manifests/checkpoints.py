@@ -168,7 +168,8 @@ class _Table:
 
     def handover(self, checkpoint: _Checkpoint) -> SpanHandover:
         """Read the tracks and totals of a checkpoint."""
-        wanted, states = Footage.FromString(checkpoint.footage[-1]).id, {}
+        wanted = Footage.FromString(checkpoint.footage[-1]).id
+        states: dict[int, bytes] = {}
         for file in set(checkpoint.files.values()):
             states |= {place: stored.state for place, stored, _ in self._read(file) if stored.footage[-1].id == wanted}
         return SpanHandover(states=[vision_pb2.RecordingState.FromString(states[place]) for place in sorted(states)])

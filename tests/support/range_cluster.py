@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +23,9 @@ from tests.support.ports import free_port
 from zoofleet import Client
 
 CLASSIFIER, SEGMENTER = "resnet18@random", "lraspp_mobilenet_v3_large@random"
+DETECTOR = "ssdlite320_mobilenet_v3_large@random"
+"""Finds the bright areas of an image."""
+
 CRASHES, FAILS_ONCE, ALWAYS_FAILS = 3, 4, 5
 """The heights of images that kill the worker, and of those that get a transient error."""
 
@@ -114,7 +118,7 @@ def rows_of(table, uri, opened):
 def _serve(folder, seconds):
     import torch
 
-    from zoofleet import Classification, Segmentation
+    from zoofleet import Classification, Detections, Segmentation
     from zoofleet._cli import app
     from zoofleet.errors import UnavailableError
     from zoofleet.worker.runtime.cache import model_cache
@@ -151,8 +155,27 @@ def _serve(folder, seconds):
         def finish(self, prepared, raw, options):
             return Segmentation(np.full(prepared.image_size, prepared.image_size[1] % 2, np.uint8), ("even", "odd"))
 
+    class Detector(BySize, task_runners._DetectRunner):
+        takes_yuv = False
+
+        def prepare(self, images, options):
+            from scipy import ndimage
+
+            (picture,) = images
+            areas = ndimage.find_objects(ndimage.label(np.asarray(picture.convert("L")) > 127)[0])
+            boxes = torch.tensor([[x.start, y.start, x.stop, y.stop] for y, x in areas]).reshape(-1, 4)
+            return replace(super().prepare([picture], options), inputs=(boxes.float(),))
+
+        def forward(self, batch, plan):
+            super().forward(batch, plan)
+            return [{"boxes": each.inputs[0]} for each in batch]
+
+        def finish(self, prepared, raw, options):
+            ones = np.ones(len(raw["boxes"]), np.float32)
+            return Detections(prepared.image_size, raw["boxes"].numpy(), ones, ones.astype(int), ("spot",) * len(ones))
+
     def make_runner(name, device, config):
-        kind = Segmenter if str(name) == SEGMENTER else Classifier
+        kind = {SEGMENTER: Segmenter, DETECTOR: Detector}.get(str(name), Classifier)
         return kind(name, torch.nn.Identity(), torch.nn.Identity(), device, config)
 
     model_cache.make_runner = make_runner

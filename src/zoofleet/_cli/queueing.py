@@ -9,14 +9,16 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from zoofleet import Client, Job, Manifest, Videos
+from zoofleet import Client, Job, Manifest, OutputFormat, Task, Videos, VideoTask
 from zoofleet._cli.console import Bar, progress, stderr, warn
 from zoofleet._cli.inputs import Upload, is_larger, new_manifest_path, write_manifest
 from zoofleet._cli.options import to_uri
 from zoofleet._cli.reports import print_failures, queueing_notice
-from zoofleet._cli.submission import Submission
-from zoofleet._client.items import PendingManifest
+from zoofleet._cli.submission import JobOptions, Submission
+from zoofleet._client.items import PendingManifest, item_ids
 from zoofleet._portable import WINDOWS
+from zoofleet._values.video_names import order_of
+from zoofleet._wire.limits import SEGMENT_ID_BYTES
 from zoofleet.errors import (
     NotFoundError,
     PermissionDeniedError,
@@ -72,10 +74,13 @@ def _queue_by_route(client: Client, submission: Submission) -> Iterator[Run]:
     if submission.files.items:
         limit = _DETACHED_UPLOAD_BYTES if submission.detach else _UPLOAD_BYTES
         in_place = not WINDOWS and is_larger(submission.files.items, limit) and _reads_local_files(client)
-        run = _queue_in_place(client, submission) if in_place else None
+        run = (
+            _queue_in_place(client, submission.files.items, submission.tasks, submission.options) if in_place else None
+        )
         yield run or _upload(client, submission)
     if submission.files.videos:
-        yield _upload_videos(client, submission)
+        options = _video_options(submission)
+        yield _queue_recording(client, submission, options) or _upload_videos(client, submission, options)
 
 
 def _reads_local_files(client: Client) -> bool:
@@ -94,16 +99,30 @@ def _queue_manifest(client: Client, submission: Submission, manifest: Manifest) 
         return Run(client.create_job(manifest, tasks, **submission.options))
 
 
-def _queue_in_place(client: Client, submission: Submission) -> Run | None:
+def _queue_recording(client: Client, submission: Submission, options: JobOptions) -> Run | None:
+    """Have a recording read in place if the cluster writes its output, because only ranges continue earlier jobs."""
+    recording, output = submission.video_tasks[0].recording, options["output"]
+    if recording is None or not recording.joined or output is None or output.format is OutputFormat.COCO:
+        return None
+    if WINDOWS or not _reads_local_files(client):
+        return None
+    paths = item_ids(map(Path, submission.files.videos), room=SEGMENT_ID_BYTES)
+    names = sorted(paths, key=lambda name: order_of(name, recording.layout))
+    return _queue_in_place(client, {name: (str(paths[name]),) for name in names}, submission.video_tasks, options)
+
+
+def _queue_in_place(
+    client: Client, items: dict[str, tuple[str, ...]], tasks: Sequence[Task | VideoTask], options: JobOptions
+) -> Run | None:
     """Queue a job from a manifest of the files. None if that cannot be written, or the cluster cannot read it."""
     try:
         manifest = new_manifest_path()
     except OSError:
         return None
     try:
-        listed = PendingManifest(manifest.as_uri(), write=partial(write_manifest, manifest, submission.files.items))
+        listed = PendingManifest(manifest.as_uri(), write=partial(write_manifest, manifest, items))
         with queueing_notice():
-            job = client.create_job(listed, submission.tasks, **submission.options)
+            job = client.create_job(listed, tasks, **options)
     except ZoofleetError as error:
         manifest.unlink(missing_ok=True)
         if isinstance(error, NotFoundError | PermissionDeniedError):  # another machine, behind a tunnel
@@ -129,11 +148,16 @@ def _upload(client: Client, submission: Submission) -> Run:
             raise
 
 
-def _upload_videos(client: Client, submission: Submission) -> Run:
-    paths, options = submission.files.videos, submission.options
+def _video_options(submission: Submission) -> JobOptions:
+    options = submission.options
     # A folder of parts holds one job's output; dataset readers ignore names with `_`.
     if submission.files.items and (output := options["output"]) is not None and not submission.destination.is_table:
-        options = options | {"output": replace(output, uri=f"{output.uri.rstrip('/')}/_videos")}
+        return options | {"output": replace(output, uri=f"{output.uri.rstrip('/')}/_videos")}
+    return options
+
+
+def _upload_videos(client: Client, submission: Submission, options: JobOptions) -> Run:
+    paths = submission.files.videos
     videos = Videos(paths)
     with progress() as bars:
         bar = Bar(bars, "Sending", len(paths), "videos")

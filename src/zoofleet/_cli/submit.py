@@ -148,7 +148,7 @@ def submit(
         str,
         typer.Option(
             metavar="PATTERN",
-            help="Where the videos' paths have their time, such as '%Y-%m-%d/%H/{camera}/%M.%S'. "
+            help="Where the videos' paths have their time and camera, such as '%Y-%m-%d/%H/{camera}/%M.%S'. "
             "Implies --one-recording.",
             rich_help_panel="Video",
         ),

@@ -1,0 +1,319 @@
+"""Video archives as ranges, night after night. `ZOOFLEET_VIDEO_SEEDS` sets the number of random archives."""
+
+import csv
+import os
+import random
+import subprocess
+import time
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from itertools import pairwise
+
+import numpy as np
+import pytest
+import redis
+from deltalake import DeltaTable
+from tests.support import footage
+from tests.support.footage import LAYOUT, RATE, record, time_of
+from tests.support.forked import PYTHON
+from tests.support.ports import free_port
+from tests.support.range_cluster import CLASSIFIER, CRASHES, DETECTOR, RangeCluster
+from tests.support.relay import Relay
+from tests.support.video_files import video
+from tests.support.waiting import block_until
+
+from zoofleet import (
+    Classify,
+    Client,
+    Detect,
+    JobMode,
+    JobState,
+    Line,
+    Manifest,
+    Output,
+    OutputFormat,
+    Recording,
+    Videos,
+    VideoTask,
+    Zone,
+    read_output,
+)
+from zoofleet._local.redis_server import RedisServer
+from zoofleet.errors import FailedPreconditionError
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+SEEDS = int(os.environ.get("ZOOFLEET_VIDEO_SEEDS", "3"))
+LINE = "mid=0.5,1,0.5,0"
+COUNT = VideoTask(Detect(DETECTOR), lines=[Line.parse(LINE)], zones=[Zone.parse("left=0,0,0.5,0,0.5,1,0,1")])
+COUNTED = ("time", "boxes", "track_ids", "events", "lines", "zones")
+
+
+@pytest.fixture(scope="module")
+def fleet(redis_installed, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("video-ranges")
+    with ExitStack() as stack:
+        server = stack.enter_context(RedisServer(folder / "redis"))
+        fleet = stack.enter_context(closing(RangeCluster(server.url, folder)))
+        fleet.redis_url, fleet.relays = server.url, []
+        fleet.start_schedulers(2, "--lease", "6", "--heartbeat-timeout", "5", "--redis-timeout", "4")
+        for name in "ab":
+            fleet.relays.append(stack.enter_context(Relay(port := free_port())))
+            addresses = ["--address", f"127.0.0.1:{port}", "--advertise-address", fleet.relays[-1].address]
+            fleet.start_worker(name, prefixes=[*fleet.prefixes, *addresses])
+        fleet.runs.touch()
+        yield fleet
+    log = (folder / "cluster.log").read_text(errors="replace")
+    assert "Traceback" not in log, log[log.find("Traceback") :][:5000]
+
+
+class Site:
+    """An archive and its outputs."""
+
+    def __init__(self, fleet, client, folder):
+        self.fleet, self.client, self.folder, self.archive = fleet, client, folder, folder / "archive"
+
+    def submit(self, out="table", tasks=(COUNT,), *, source=None, form=OutputFormat.DELTA, layout=LAYOUT, **options):
+        tasks = [replace(task, recording=Recording(layout=layout, **options)) for task in tasks]
+        source = source or Manifest(f"{self.archive.as_uri()}/")
+        return self.client.create_job(source, tasks, output=Output((self.folder / out).as_uri(), form))
+
+    def run(self, *arguments, **options):
+        """Return the finished job, and set `analyzed` to the process of each frame that a model saw."""
+        before = len(self.fleet.runs.read_text().splitlines())
+        job = self.wait(self.submit(*arguments, **options))
+        self.analyzed = [line.split()[0] for line in self.fleet.runs.read_text().splitlines()[before:]]
+        return job
+
+    def wait(self, job):
+        return self.client.wait_output(job.name, timeout=120)
+
+    def rows(self, out="table"):
+        rows = read_output(self.folder / out).to_pylist()
+        rows = [{k: v for k, v in row.items() if k[0] != "_" and k not in ("duration", "task_digest")} for row in rows]
+        return sorted(rows, key=lambda row: (row["model"], row.get("camera"), row["video"], row["frame"]))
+
+    def counted(self, out="table", camera=None):
+        rows = [row for row in self.rows(out) if row["model"] == DETECTOR and camera in (None, row.get("camera"))]
+        return [[row[key] for key in COUNTED] for row in rows]
+
+    def uncut(self, frames, seed=0, task=COUNT):
+        """Return what `counted` should, from one uploaded file, which does not run as ranges."""
+        name = f"uncut-{seed}-{len(frames)}"
+        path = record(self.folder / name, "any", frames, seed)
+        job = self.run(f"{name}-out", [task], source=Videos([path]), form=OutputFormat.PARQUET)
+        assert job.mode is not JobMode.RANGES
+        return self.counted(f"{name}-out")
+
+
+@pytest.fixture
+def site(fleet, tmp_path):
+    with Client(fleet.addresses[0]) as client:
+        block_until(lambda: len(list(client.list_workers())) == 2, "both workers")
+        yield Site(fleet, client, fleet.folder / tmp_path.name)
+
+
+def in_files(site, camera, count, seed=0, start=0):
+    return [record(site.archive, camera, range(50 * n, 50 * n + 50), seed) for n in range(start, start + count)]
+
+
+def crossings(counted):
+    return sum(line["in_count"] + line["out_count"] for line in counted[-1][COUNTED.index("lines")])
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_nights_with_late_and_half_written_files_and_kills_equal_one_run(site, seed):
+    chance, nights, length = random.Random(seed), 4, 420
+    task = replace(COUNT, **[{}, {"frame_step": 3}, {"frames_per_second": 2}][seed % 3])
+    tasks = [task, VideoTask(Classify(CLASSIFIER), frame_step=37)][: 1 + seed % 2]  # some files have no such frame
+    deliveries = [[] for _ in range(nights + 1)]
+    for number, camera in enumerate(("door", "yard", "Tür 3")):
+        cuts = [RATE * each + chance.randrange(2) for each in sorted(chance.sample(range(1, length // RATE), 7))]
+        for start, end in pairwise([0, *cuts, length]):
+            path = record(site.archive, camera, range(start, end), number, chance.choice([".mp4", ".mkv", ".ts"]))
+            data, night, fate = path.read_bytes(), start * nights // length, chance.random()
+            path.unlink()
+            if fate < 0.2:
+                deliveries[night].append((path, data[: chance.randrange(len(data))]))
+            deliveries[chance.randint(night + 1, nights) if fate < 0.35 else night].append((path, data))
+    victims = dict(zip(chance.sample(range(nights), 2), ("a", "scheduler-1"), strict=True))
+    for night, files in enumerate(deliveries):
+        for path, data in files:
+            path.write_bytes(data)
+        size, job = site.fleet.runs.stat().st_size, site.submit(tasks=tasks)
+        if night in victims:
+            while site.fleet.runs.stat().st_size == size and not site.client.get_job(job.name).end_time:
+                time.sleep(0.01)
+            site.fleet.processes[victims[night]].kill()
+        job = site.wait(job)
+        assert (job.state, job.mode) == (JobState.SUCCEEDED, JobMode.RANGES), job.error
+    assert site.run("once", tasks).error_count == 0
+    assert site.rows() == site.rows("once")
+    for number, camera in enumerate(("door", "yard", "Tür 3")):
+        assert site.counted(camera=camera) == site.uncut(range(length), number, task)
+    assert crossings(site.counted(camera="door")) >= 17
+    assert not list(site.folder.glob("table/_zoofleet/staged-*"))
+
+
+def test_a_night_opens_only_new_files_after_deletions_and_compaction(site):
+    old = in_files(site, "door", 3) + in_files(site, "yard", 3, 1)
+    site.run()
+    assert site.run().skipped == {"done": 6} and not site.analyzed
+    for path in old[:3]:
+        path.unlink()
+    for path in old[3:]:  # opening one would now give an error
+        status = path.stat()
+        path.write_bytes(bytes(status.st_size))
+        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    in_files(site, "door", 1, start=3)
+    site.run()
+    DeltaTable(site.folder / "table").optimize.compact()
+    in_files(site, "yard", 1, 1, start=3)
+    job = site.run()
+    assert (job.error_count, job.skipped, len(site.analyzed)) == (0, {"done": 4}, 50)
+    for seed, camera in enumerate(("door", "yard")):
+        assert site.counted(camera=camera) == site.uncut(range(200), seed)
+    *_, last = site.client.read_video_results(job.name)
+    (line,) = last.results[0].outcome.counts.lines
+    assert (last.camera, line.in_count + line.out_count) == ("yard", crossings(site.counted(camera="yard")))
+
+
+def test_a_damaged_file_is_an_error_once_and_a_gap_in_its_own_camera(site):
+    in_files(site, "yard", 3)
+    in_files(site, "door", 3)[1].write_bytes(b"not a video")
+    assert site.run().error_count == 1
+    in_files(site, "door", 1, start=3)
+    assert (site.run().error_count, len(site.analyzed)) == (0, 50)
+    rows = site.rows()
+    assert [(row["camera"], row["error"]["type"]) for row in rows if row["error"]] == [("door", "InvalidMediaError")]
+    assert [(row["camera"], row["gap_seconds"]) for row in rows if row["gap_seconds"]] == [("door", 10)]
+
+
+@pytest.mark.parametrize("border", [135, 150])
+def test_time_ranges_add_up_and_keep_other_rows(site, border):
+    in_files(site, "door", 6)
+    record(site.archive, "door", range(300, 305)).write_bytes(b"still being written")
+    first, second = {"until": time_of(border)}, {"since": time_of(border), "until": time_of(300)}
+    for options, count in (
+        (first, border),
+        (second, 300 - border),
+        (second, 0),
+        (first, 0),
+        ({"until": time_of(300)}, 0),
+    ):
+        job = site.run(**options)
+        assert (job.state, job.error_count, len(site.analyzed)) == (JobState.SUCCEEDED, 0, count)
+    whole = site.uncut(range(300))
+    assert site.counted() == whole
+    assert not any(row["gap_seconds"] for row in site.rows())
+    site.run(tasks=[replace(COUNT, frame_step=10)], since=time_of(65), until=time_of(85))
+    found = site.counted()
+    assert (found[:65], found[67:]) == (whole[:65], whole[85:])
+    assert "no frame is in the time range" in str(site.run(until=time_of(-100)).error)
+
+
+@pytest.mark.parametrize("uploads", [False, True])
+def test_a_time_range_of_separate_files_keeps_other_rows(site, uploads):
+    paths = in_files(site, "door", 2)
+    options = {"joined": False, "source": Videos(paths) if uploads else None}
+    site.run(**options)
+    whole = site.counted()
+    for limits in ({"since": time_of(20), "until": time_of(30)}, {"since": 4.0, "until": 6.0}):
+        site.run(**options, **limits)
+        assert [row[0] for row in site.counted()] == [row[0] for row in whole]
+    site.run(**options)
+    assert site.counted() == whole
+
+
+def test_footage_that_two_files_repeat_counts_once(site):
+    paths = []
+    for start in range(0, 200, 50):
+        paths.append(footage.write(site.archive / f"{time_of(start):%Y%m%d_%H%M%S}_F.mp4", range(start, start + 55)))
+        assert site.run(layout="").error_count == 0
+    site.run("uploaded", layout="", source=Videos(paths))
+    assert site.counted() == site.counted("uploaded") == site.uncut(range(205))
+    job = site.client.create_job(Manifest(f"{site.archive.as_uri()}/"), [replace(COUNT, recording=Recording())])
+    block_until(lambda: "repeats 1 s" in str(site.client.get_job(job.name).error), "a refusal")
+
+
+def test_recordings_without_camera_names_stay_apart_in_one_table(site):
+    for start in (0, 50):
+        for seed, camera in enumerate(("door", "yard")):
+            footage.write(site.archive / f"{camera}/{time_of(start):%Y%m%d-%H%M%S}.mp4", range(start, start + 50), seed)
+            site.run(layout="", source=Manifest(f"{site.archive.as_uri()}/{camera}/"))
+            assert len(site.analyzed) == 50
+    assert site.counted() == site.uncut(range(100)) + site.uncut(range(100), 1)
+
+
+def test_names_that_cannot_be_one_recording_are_refused(site):
+    path, _ = in_files(site, "door", 2)
+    assert "--layout" in str(site.run(layout="").error) and not site.analyzed
+    in_files(site, "yard", 1)
+    assert "different cameras" in str(site.run(layout="").error) and not site.analyzed
+    assert "same time" in str(site.run(layout=LAYOUT.replace("{camera}", "*")).error) and not site.analyzed
+    site.run()
+    path.rename(path.with_suffix(".mov"))
+    assert "counted twice" in str(site.run().error) and not site.analyzed
+
+
+@pytest.mark.parametrize("joined", [False, True])
+def test_workers_share_a_long_file_and_no_packet_passes_a_scheduler_or_redis(site, joined):
+    def noisy(index, seed):
+        return footage.picture(index) | np.random.default_rng(index).integers(0, 100, (64, 96), np.uint8)
+
+    def traffic():
+        with redis.Redis.from_url(site.fleet.redis_url) as connection:
+            return connection.info()["total_net_input_bytes"] + sum(sum(relay.sizes) for relay in site.fleet.relays)
+
+    path = footage.write(site.archive / f"{time_of(0):%Y%m%d-%H%M%S}.mp4", range(1200), draw=noisy)
+    before = traffic()
+    site.run(layout="", joined=joined, form=OutputFormat.PARQUET)
+    assert 0 < traffic() - before < path.stat().st_size / 4
+    assert (len(site.analyzed), len(set(site.analyzed))) == (1200, 2)
+    assert site.counted() == site.uncut(range(1200))
+
+
+def test_a_camera_with_more_files_than_a_range(site):
+    for start in range(0, 270 * RATE, RATE):
+        record(site.archive, "door", range(start, start + RATE))
+    job = site.run(tasks=[VideoTask(Classify(CLASSIFIER), frame_step=100)])
+    assert (job.item_count, [row["time"] for row in site.rows()]) == (270, list(map(time_of, range(0, 1350, 100))))
+
+
+def test_a_cancelled_job_leaves_no_video_that_passes_for_complete(site):
+    for camera in ("door", "yard"):
+        record(site.archive, camera, range(1000))
+    options = {"tasks": [VideoTask(Classify(CLASSIFIER))], "joined": False}
+    job = site.submit(**options)
+    block_until(lambda: site.client.get_job(job.name).committed_count, "a span")
+    with suppress(FailedPreconditionError):  # it may have ended
+        site.client.cancel_job(job.name)
+    site.wait(job)
+    site.run(**options)
+    assert [row["frame"] for row in site.rows()] == 2 * [*range(1000)]
+
+
+def test_frames_that_crash_workers_cost_only_their_span(site):
+    in_files(site, "yard", 1)
+    (path,) = in_files(site, "door", 1)
+    path.write_bytes(video("mp4", "libx264", pixels="yuv444p", count=2, size=(16, CRASHES)))
+    job = site.run()
+    assert (job.state, job.error_count) == (JobState.SUCCEEDED, 1)
+    assert [row["error"] and row["error"]["type"] for row in site.rows()] == ["PoisonItemError"] + 50 * [None]
+
+
+def test_the_command_adds_a_night_and_counts_without_a_job(site):
+    def zoofleet(*arguments):
+        done = subprocess.run([PYTHON, "-m", "zoofleet", *arguments], capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    options = ["-m", DETECTOR, "--line", LINE, "--layout", LAYOUT, "--time-zone", "UTC", "--output-format", "delta"]
+    options += ["--out", site.folder / "table", "--address", site.fleet.addresses[0]]
+    for start in (0, 2):
+        in_files(site, "door", 2, start=start)
+        in_files(site, "yard", 2, 9, start)
+        zoofleet("submit", "--manifest", f"{site.archive}/", *options)
+    printed = zoofleet("jobs", "counts", site.folder / "table", "--per", "day", "--time-zone", "UTC", "--csv")
+    days = [(day["camera"], int(day["in"]) + int(day["out"])) for day in csv.DictReader(printed.splitlines())]
+    assert days == [("door", 8 + 6), ("yard", 8 + 5)]

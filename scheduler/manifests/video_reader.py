@@ -114,6 +114,7 @@ class VideoReader(ManifestReader):
         self._pool = job.spec.pool
         self._last = job.last
         self._is_new = not job.items
+        self._refusal: InvalidArgumentError | None = None
         self._fleet = fleet
         self._segments: AsyncGenerator[StagedItem] | None = None
         self._coming: asyncio.Future[StagedItem | None] | None = None
@@ -132,6 +133,8 @@ class VideoReader(ManifestReader):
             DataLossError: the manifest is not the one that the job's items came from.
             ZoofleetError: the manifest cannot be read, or the worker is gone. The next call tries again.
         """
+        if self._refusal is not None:  # resuming after the page would not find it again
+            raise self._refusal
         size = sum(len(item.data) for item in self.page)
         if self._segments is None:
             self._segments = self._remaining()
@@ -151,8 +154,9 @@ class VideoReader(ManifestReader):
                 size += len(item.data)
             # Read ahead while Redis stores the page.
             self._coming = self._coming or asyncio.ensure_future(anext(self._segments, None))
-        except ZoofleetError:
+        except ZoofleetError as error:
             self._segments = None
+            self._refusal = error if isinstance(error, InvalidArgumentError) else None
             if not self.page:
                 raise  # else these first; the next attempt will tell what is wrong
 

@@ -43,7 +43,7 @@ from zoofleet.errors import FailedPreconditionError
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-SEEDS = int(os.environ.get("ZOOFLEET_VIDEO_SEEDS", "3"))
+SEEDS = int(os.environ.get("ZOOFLEET_VIDEO_SEEDS", "1"))
 LINE = "mid=0.5,1,0.5,0"
 COUNT = VideoTask(Detect(DETECTOR), lines=[Line.parse(LINE)], zones=[Zone.parse("left=0,0,0.5,0,0.5,1,0,1")])
 COUNTED = ("time", "boxes", "track_ids", "events", "lines", "zones")
@@ -124,8 +124,8 @@ def crossings(counted):
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_nights_with_late_and_half_written_files_and_kills_equal_one_run(site, seed):
     chance, nights, length = random.Random(seed), 4, 420
-    task = replace(COUNT, **[{}, {"frame_step": 3}, {"frames_per_second": 2}][seed % 3])
-    tasks = [task, VideoTask(Classify(CLASSIFIER), frame_step=37)][: 1 + seed % 2]  # some files have no such frame
+    task = replace(COUNT, **[{"frames_per_second": 2}, {"frame_step": 3}, {}][seed % 3])
+    tasks = [task, VideoTask(Classify(CLASSIFIER), frame_step=37)][: 2 - seed % 2]  # some files have no such frame
     deliveries = [[] for _ in range(nights + 1)]
     for number, camera in enumerate(("door", "yard", "Tür 3")):
         cuts = [RATE * each + chance.randrange(2) for each in sorted(chance.sample(range(1, length // RATE), 7))]

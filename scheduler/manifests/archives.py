@@ -153,6 +153,14 @@ class ArchiveReader(ManifestReader):
     def _order(self, files: list[ArchiveFile]) -> None:
         """Sort a camera's files, unless a list without a layout states their order."""
         layout = self._options.layout
+        for earlier, later in pairwise(files if self.listing is not None and not layout else ()):
+            is_back = earlier.time is not None and later.time is not None and later.time < earlier.time
+            if is_back and series_of(earlier.name) != series_of(later.name):
+                raise InvalidArgumentError(
+                    f"{earlier.name!r} and {later.name!r} seem to be from different cameras, so they are not one "
+                    "recording; state what the names mean with --layout, or pass a list of the files in their order",
+                    "layout",
+                )
         if self.listing is not None or layout:
             files.sort(key=lambda file: order_of(file.name, layout))
         for earlier, later in pairwise(files if layout else ()):

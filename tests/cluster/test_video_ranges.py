@@ -254,6 +254,11 @@ def test_names_that_cannot_be_one_recording_are_refused(site):
     site.run()
     path.rename(path.with_suffix(".mov"))
     assert "counted twice" in str(site.run().error) and not site.analyzed
+    for number, names in enumerate((["a/{}03", "b/{}00"], ["{}00_front", "{}00_rear"])):
+        for name in names:
+            footage.write(site.folder / f"{number}/{name.format('20270301_0800')}.mp4", range(2))
+        job = site.run(layout="", source=Manifest(f"{site.folder.as_uri()}/{number}/"))
+        assert "different cameras" in str(job.error) and not site.analyzed
 
 
 @pytest.mark.parametrize("joined", [False, True])

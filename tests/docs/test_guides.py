@@ -20,6 +20,7 @@ from google.rpc import code_pb2
 from PIL import Image, ImageDraw
 from tests.support.client.up import Up
 from tests.support.docs import programs, snippets
+from tests.support.footage import record
 from tests.support.worker.calls import small_clip
 
 import zoofleet
@@ -54,6 +55,8 @@ TEXTS = {
     '["person", "car"]': '["circle", "square"], score_threshold=0, max_detections=2',
     "zoofleet bench": "zoofleet bench --duration 5 --warmup 0 --count 2 --job-items 2",
     "s3://recordings/2026-12": "recordings",
+    "s3://recordings/frigate": "frigate",
+    "s3://results/visitors": "visitors",
     "--out s3://results/december": "--output-uri december",
     'Uri("rtsp://user:password@camera/stream")': '"clip.mp4"',
     "ResNet50_Weights, resnet50": "MobileNet_V3_Small_Weights, mobilenet_v3_small",
@@ -83,6 +86,7 @@ def home(redis_installed: None, media: Path, tmp_path_factory: pytest.TempPathFa
         (home / name).symlink_to(media / "rocket.jpg")
     for name in ("clip.mp4", "a.mp4", "b.mp4", "recordings/a.mp4"):
         (home / name).write_bytes(small_clip(media / "bigbuckbunny.mp4", 6))
+    record(home / "frigate", "door", range(3))
     (home / "demo").symlink_to(ROOT / "demo")
     up = Up(tmp_path_factory.mktemp("up"))
     yield home, up

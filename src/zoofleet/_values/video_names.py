@@ -52,9 +52,9 @@ class NameCheck:
         if options.layout:
             self._note(None, read_path(options.layout, path).camera, name)
         elif (time := named_time(name, options)) is not None:
-            # Chapters share a time, but differ only after it.
+            # Chapters share a time, but differ only in numbers after it.
             starts = [each.start() for pattern in (_DATE_TIME, _UNIX_TIME) for each in pattern.finditer(path)]
-            self._note(time, path[: min(starts)], name)
+            self._note(time, path[: min(starts)] + re.sub(r"[\W\d_]+", "", path[min(starts) :]), name)
         elif found := _SCATTERED_TIME.search(path):
             if options.HasField("start_time"):
                 raise InvalidArgumentError(

@@ -28,6 +28,8 @@ from zoofleet.scheduler.queue.records import JobRecord, ReadyResult
 from zoofleet.v1 import ranges_pb2, ranges_pb2_grpc, vision_pb2
 
 _MAX_SPAN_FRAMES: Final = 4096
+_RESULT_BYTES: Final = 4096
+"""The assumed size of a frame's result. A span becomes one part."""
 
 _DECLINED_SECONDS: Final = 5.0
 """How long a worker that cannot run a job's range leaves the job to others."""
@@ -97,12 +99,13 @@ class VideoRangeRun(LeasedRange):
     def _request(self, job: JobRecord) -> ranges_pb2.RunVideoRangeRequest:
         workers = max(len(self._context.fleet.view), 1)
         rate = expected_rate(self._worker.item_seconds, [task.model for task in job.spec.tasks])
+        part_frames = self._config.output_part_bytes // (_RESULT_BYTES * len(job.spec.tasks))
         request = ranges_pb2.RunVideoRangeRequest(
             job=self._spec(job),
             range=self._range,
             stage=f"{job.job_id}-{self._lease.token}",
             retries=True,
-            span_frames=round(min(rate * RANGE_SECONDS, _MAX_SPAN_FRAMES)),
+            span_frames=round(min(rate * RANGE_SECONDS, _MAX_SPAN_FRAMES, part_frames)),
             worker_count=workers,
             max_item_bytes=self._config.max_item_bytes,
             waiting_count=SEGMENT_FRAMES * job.unread // workers,

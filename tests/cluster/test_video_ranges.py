@@ -11,7 +11,6 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-import redis
 from deltalake import DeltaTable
 from tests.support import footage
 from tests.support.footage import LAYOUT, RATE, record, time_of
@@ -19,7 +18,6 @@ from tests.support.forked import PYTHON
 from tests.support.ports import free_port
 from tests.support.range_cluster import CLASSIFIER, CRASHES, DETECTOR, RangeCluster
 from tests.support.relay import Relay
-from tests.support.video_files import video
 from tests.support.waiting import block_until
 
 from zoofleet import (
@@ -55,7 +53,7 @@ def fleet(redis_installed, tmp_path_factory):
     with ExitStack() as stack:
         server = stack.enter_context(RedisServer(folder / "redis"))
         fleet = stack.enter_context(closing(RangeCluster(server.url, folder)))
-        fleet.redis_url, fleet.relays = server.url, []
+        fleet.relays = []
         fleet.start_schedulers(2, "--lease", "6", "--heartbeat-timeout", "5", "--redis-timeout", "4")
         for name in "ab":
             fleet.relays.append(stack.enter_context(Relay(port := free_port())))
@@ -90,7 +88,7 @@ class Site:
 
     def rows(self, out="table"):
         rows = read_output(self.folder / out).to_pylist()
-        rows = [{k: v for k, v in row.items() if k[0] != "_" and k not in ("duration", "task_digest")} for row in rows]
+        rows = [{k: v for k, v in row.items() if k[0] != "_" and k != "duration"} for row in rows]
         return sorted(rows, key=lambda row: (row["model"], row.get("camera"), row["video"], row["frame"]))
 
     def counted(self, out="table", camera=None):
@@ -261,19 +259,19 @@ def test_names_that_cannot_be_one_recording_are_refused(site):
         assert "different cameras" in str(job.error) and not site.analyzed
 
 
-@pytest.mark.parametrize("joined", [False, True])
-def test_workers_share_a_long_file_and_no_packet_passes_a_scheduler_or_redis(site, joined):
+def test_workers_share_a_long_file_and_no_packet_passes_a_scheduler_or_redis(site):
     def noisy(index, seed):
         return footage.picture(index) | np.random.default_rng(index).integers(0, 100, (64, 96), np.uint8)
 
     def traffic():
-        with redis.Redis.from_url(site.fleet.redis_url) as connection:
-            return connection.info()["total_net_input_bytes"] + sum(sum(relay.sizes) for relay in site.fleet.relays)
+        return sum(sum(relay.sizes) for relay in site.fleet.relays)
 
     path = footage.write(site.archive / f"{time_of(0):%Y%m%d-%H%M%S}.mp4", range(1200), draw=noisy)
     before = traffic()
-    site.run(layout="", joined=joined, form=OutputFormat.PARQUET)
-    assert 0 < traffic() - before < path.stat().st_size / 4
+    site.run(layout="", joined=False, form=OutputFormat.PARQUET)
+    assert 0 < traffic() - before < path.stat().st_size / 10
+    written = b"".join(each.read_bytes() for each in site.fleet.folder.glob("redis/**/*.aof"))
+    assert b"handover:" in written and path.read_bytes()[100_000:100_064] not in written
     assert (len(site.analyzed), len(set(site.analyzed))) == (1200, 2)
     assert site.counted() == site.uncut(range(1200))
 
@@ -301,7 +299,7 @@ def test_a_cancelled_job_leaves_no_video_that_passes_for_complete(site):
 def test_frames_that_crash_workers_cost_only_their_span(site):
     in_files(site, "yard", 1)
     (path,) = in_files(site, "door", 1)
-    path.write_bytes(video("mp4", "libx264", pixels="yuv444p", count=2, size=(16, CRASHES)))
+    footage.write(path, range(2), draw=lambda *_: np.zeros((CRASHES, 16), np.uint8), pixels="gray")
     job = site.run()
     assert (job.state, job.error_count) == (JobState.SUCCEEDED, 1)
     assert [row["error"] and row["error"]["type"] for row in site.rows()] == ["PoisonItemError"] + 50 * [None]

@@ -19,12 +19,12 @@ def picture(index, seed=0):
     return pixels
 
 
-def write(path, frames, seed=0, *, draw=picture, **options):
+def write(path, frames, seed=0, *, draw=picture, pixels="yuv420p", **options):
     path.parent.mkdir(parents=True, exist_ok=True)
     with av.open(str(path), "w") as file:
         height, width = draw(0, seed).shape
         options = {"qp": "0", "preset": "ultrafast", "g": "7", "threads": "1"} | options
-        stream = file.add_stream("libx264", RATE, options, width=width, height=height)
+        stream = file.add_stream("libx264", RATE, options, width=width, height=height, pix_fmt=pixels)
         for index in frames:
             file.mux(stream.encode(av.VideoFrame.from_ndarray(draw(index, seed), "gray")))
         file.mux(stream.encode(None))

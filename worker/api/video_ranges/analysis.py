@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 
 from zoofleet._serving.faults import fault
+from zoofleet._values.recordings import recording_digest
 from zoofleet._values.segment_items import mark_last_result
 from zoofleet._wire import kinds
 from zoofleet._wire.deadlines import deadline_of
@@ -131,7 +132,9 @@ class Analysis:
             result = task.failed(item.item_id, failure)
             check_final(self._request, result)
         message = self._request.job.tasks[place]
-        result.model_name, result.task_digest = message.model_name, task_digest(message)
+        result.model_name = message.model_name
+        # The time ranges of a recording add up to one run.
+        result.task_digest = recording_digest(message) if message.video.recording.joined else task_digest(message)
         if item.HasField("source"):
             result.source.CopyFrom(item.source)
             mark_last_result(result.source, message)

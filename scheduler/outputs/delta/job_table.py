@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
@@ -51,6 +51,9 @@ from zoofleet.scheduler.queue.output_state import Ending
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.stats import Counts
 from zoofleet.v1 import jobs_pb2
+
+_SMALL_ROWS: Final = 1000
+"""Data files with fewer frames are merged when they are committed."""
 
 
 class JobTable:
@@ -306,9 +309,11 @@ class JobTable:
         keys: dict[str, str] = {}
         ended: set[str] = set()
         failed: set[str] = set()
+        by_file: dict[DataFile, set[str]] = {file: set() for file in staged}
         for file in staged:
             for batch in snapshot.batches(file, (*ENTRY_KEYS, KEY)):
-                keys |= {key: key for key in batch[KEY].unique().to_pylist() if key not in keys}
+                by_file[file].update(found := batch[KEY].unique().to_pylist())
+                keys |= {key: key for key in found if key not in keys}
                 for row in batch.filter(pc.or_(batch["source"].is_valid(), batch["error"].is_valid())).to_pylist():
                     entry = Entry.of(row)
                     (failed if entry.error else ended).add(row[KEY])
@@ -323,7 +328,11 @@ class JobTable:
             return map(distinct.get, pc.if_else(rows["frame"].is_valid(), rows[KEY], None).to_pylist())
 
         emptied = HashSet([np.array([keys[key] for key in rowless - failed], np.bytes_)])
-        return self._with_keys(snapshot, change, staged, keys_of, self._manifest or None), emptied
+        right = {key for key, true in distinct.items() if key == true} - rowless
+        stays = {file: file.rows >= _SMALL_ROWS and own <= right for file, own in by_file.items()}
+        copied = [file for file in staged if not stays[file]]
+        copies = self._with_keys(snapshot, change, copied, keys_of, self._manifest or None)
+        return [*filter(stays.get, staged), *copies], emptied
 
     def _with_keys(
         self,

@@ -142,6 +142,7 @@ class BulkProtocol(Protocol):
         self.do(self.store.run("mark", job_id, name, 600_000))
         ends = results[0].position, results[-1].position
         assert self.do(self.store.run("archive", job_id, name, *ends, name, size, size, 10**9, _STORE)) == b"OK"
+        self.do(self.store.call("DEL", f"{keys.job(job_id)}:archiving"))  # the archiver's lock ends
         self.known.archived[job_id] = self.known.logs[job_id][: ends[1]]
 
     def read_dump(self) -> Dump:

@@ -78,7 +78,7 @@ class VideoRangeRun(LeasedRange):
             with suppress(DeclinedError):  # otherwise it goes when the output ends
                 await self._staged(job, lambda staging: staging.discard(staged))
 
-    async def _attempt(self, job: JobRecord, request: ranges_pb2.RunVideoRangeRequest) -> bool:
+    async def _attempt(self, job: JobRecord, request: ranges_pb2.VideoWork) -> bool:
         """Call the worker, and return whether to call it again with the changed request."""
         async with AsyncExitStack() as held:
             step = await self._call(request, held)
@@ -96,11 +96,11 @@ class VideoRangeRun(LeasedRange):
                 await self._wait(job, awaited, staged)
             return not awaited
 
-    def _request(self, job: JobRecord) -> ranges_pb2.RunVideoRangeRequest:
+    def _request(self, job: JobRecord) -> ranges_pb2.VideoWork:
         workers = max(len(self._context.fleet.view), 1)
         rate = expected_rate(self._worker.item_seconds, [task.model for task in job.spec.tasks])
         part_frames = self._config.output_part_bytes // (_RESULT_BYTES * len(job.spec.tasks))
-        request = ranges_pb2.RunVideoRangeRequest(
+        request = ranges_pb2.VideoWork(
             job=self._spec(job),
             range=self._range,
             stage=f"{job.job_id}-{self._lease.token}",
@@ -115,7 +115,7 @@ class VideoRangeRun(LeasedRange):
             request.failure.CopyFrom(to_status(failure))
         return request
 
-    async def _add_handover(self, request: ranges_pb2.RunVideoRangeRequest) -> str:
+    async def _add_handover(self, request: ranges_pb2.VideoWork) -> str:
         """Give a request the handover that its range continues, or return the name of one that is still missing."""
         names = self._range.video.after
         found = await persist(lambda: self._queue.handovers(self._lease.job_id, names)) if names else {}
@@ -124,11 +124,12 @@ class VideoRangeRun(LeasedRange):
         request.handover = found[names[-1]] if names else self._range.video.start
         return ""
 
-    async def _call(self, request: ranges_pb2.RunVideoRangeRequest, held: AsyncExitStack) -> ranges_pb2.RangeStep:
+    async def _call(self, request: ranges_pb2.VideoWork, held: AsyncExitStack) -> ranges_pb2.RangeStep:
         if request.analyzed:  # the device has nothing to do for it
             self._on_started()
         stub: Any = ranges_pb2_grpc.RangesStub(self._channel)
-        call = stub.RunVideoRange(split("", request.SerializeToString()), metadata=self._metadata())
+        parts = [ranges_pb2.RunVideoRangeRequest(part=part) for part in split("", request.SerializeToString())]
+        call = stub.RunVideoRange(iter(parts), metadata=self._metadata())
         self._chunk.sent = True
         try:
             return await self._receive(call, held)

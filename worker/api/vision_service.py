@@ -121,11 +121,13 @@ class VisionService:
             self._run_range, ranges_pb2.RunRangeRequest.FromString, ranges_pb2.RunRangeResponse.SerializeToString
         )
         video = grpc.stream_stream_rpc_method_handler(
-            self._run_video_range, vision_pb2.Part.FromString, ranges_pb2.RunRangeResponse.SerializeToString
+            self._run_video_range,
+            ranges_pb2.RunVideoRangeRequest.FromString,
+            ranges_pb2.RunVideoRangeResponse.SerializeToString,
         )
         return grpc.method_handlers_generic_handler("zoofleet.v1.Ranges", {"RunRange": method, "RunVideoRange": video})
 
-    async def _run_video_range(self, parts: AsyncIterator[vision_pb2.Part], context: _Context) -> None:
+    async def _run_video_range(self, parts: AsyncIterator[Any], context: _Context) -> None:
         async with aborting(context):
             with self.admitted():
                 await self._video_ranges.serve(parts, context, self._draining)

@@ -304,6 +304,56 @@ class RunRangeRequest(message.Message):
 
 @typing.final
 class RunVideoRangeRequest(message.Message):
+    """A part of what to run."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    PART_FIELD_NUMBER: builtins.int
+    @builtins.property
+    def part(self) -> vision_pb2.Part:
+        """A part of a serialized `VideoWork`."""
+
+    def __init__(
+        self,
+        *,
+        part: vision_pb2.Part | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["part", b"part"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["part", b"part"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class RunVideoRangeResponse(message.Message):
+    """Progress on a range of a video job."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    PART_FIELD_NUMBER: builtins.int
+    IS_STARTED_FIELD_NUMBER: builtins.int
+    is_started: builtins.bool
+    """The worker can take another range."""
+    @builtins.property
+    def part(self) -> vision_pb2.Part:
+        """A part of a serialized `RangeStep`."""
+
+    def __init__(
+        self,
+        *,
+        part: vision_pb2.Part | None = ...,
+        is_started: builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["is_started", b"is_started", "message", b"message", "part", b"part"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["is_started", b"is_started", "message", b"message", "part", b"part"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["part", "is_started"]  # noqa: Y015
+    _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+@typing.final
+class VideoWork(message.Message):
     """A range of a video job to run."""
 
     DESCRIPTOR: descriptor.Descriptor

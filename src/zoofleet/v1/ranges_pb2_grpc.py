@@ -4,7 +4,6 @@ import grpc
 import warnings
 
 from zoofleet.v1 import ranges_pb2 as zoofleet_dot_v1_dot_ranges__pb2
-from zoofleet.v1 import vision_pb2 as zoofleet_dot_v1_dot_vision__pb2
 
 GRPC_GENERATED_VERSION = '1.72.2'
 GRPC_VERSION = grpc.__version__
@@ -43,8 +42,8 @@ class RangesStub(object):
                 _registered_method=True)
         self.RunVideoRange = channel.stream_stream(
                 '/zoofleet.v1.Ranges/RunVideoRange',
-                request_serializer=zoofleet_dot_v1_dot_vision__pb2.Part.SerializeToString,
-                response_deserializer=zoofleet_dot_v1_dot_ranges__pb2.RunRangeResponse.FromString,
+                request_serializer=zoofleet_dot_v1_dot_ranges__pb2.RunVideoRangeRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_ranges__pb2.RunVideoRangeResponse.FromString,
                 _registered_method=True)
 
 
@@ -67,7 +66,7 @@ class RangesServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RunVideoRange(self, request_iterator, context):
-        """Runs a range of a video job in one step. The request is a serialized `RunVideoRangeRequest` in parts.
+        """Runs a range of a video job in one step.
 
         Status codes:
         INVALID_ARGUMENT     the files cannot be one recording, so the job fails
@@ -90,8 +89,8 @@ def add_RangesServicer_to_server(servicer, server):
             ),
             'RunVideoRange': grpc.stream_stream_rpc_method_handler(
                     servicer.RunVideoRange,
-                    request_deserializer=zoofleet_dot_v1_dot_vision__pb2.Part.FromString,
-                    response_serializer=zoofleet_dot_v1_dot_ranges__pb2.RunRangeResponse.SerializeToString,
+                    request_deserializer=zoofleet_dot_v1_dot_ranges__pb2.RunVideoRangeRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_ranges__pb2.RunVideoRangeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -147,8 +146,8 @@ class Ranges(object):
             request_iterator,
             target,
             '/zoofleet.v1.Ranges/RunVideoRange',
-            zoofleet_dot_v1_dot_vision__pb2.Part.SerializeToString,
-            zoofleet_dot_v1_dot_ranges__pb2.RunRangeResponse.FromString,
+            zoofleet_dot_v1_dot_ranges__pb2.RunVideoRangeRequest.SerializeToString,
+            zoofleet_dot_v1_dot_ranges__pb2.RunVideoRangeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -6,7 +6,6 @@ Ranges of a manifest job, which workers read, run and encode themselves."""
 from collections import abc as _abc
 from grpc import aio as _aio
 from zoofleet.v1 import ranges_pb2 as _ranges_pb2
-from zoofleet.v1 import vision_pb2 as _vision_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -44,8 +43,8 @@ class RangesStub:
       RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
       INTERNAL             a fault of the worker
     """
-    RunVideoRange: _grpc.StreamStreamMultiCallable[_vision_pb2.Part, _ranges_pb2.RunRangeResponse]
-    """Runs a range of a video job in one step. The request is a serialized `RunVideoRangeRequest` in parts.
+    RunVideoRange: _grpc.StreamStreamMultiCallable[_ranges_pb2.RunVideoRangeRequest, _ranges_pb2.RunVideoRangeResponse]
+    """Runs a range of a video job in one step.
 
     Status codes:
       INVALID_ARGUMENT     the files cannot be one recording, so the job fails
@@ -70,8 +69,8 @@ class RangesAsyncStub(RangesStub):
       RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
       INTERNAL             a fault of the worker
     """
-    RunVideoRange: _aio.StreamStreamMultiCallable[_vision_pb2.Part, _ranges_pb2.RunRangeResponse]  # type: ignore[assignment]
-    """Runs a range of a video job in one step. The request is a serialized `RunVideoRangeRequest` in parts.
+    RunVideoRange: _aio.StreamStreamMultiCallable[_ranges_pb2.RunVideoRangeRequest, _ranges_pb2.RunVideoRangeResponse]  # type: ignore[assignment]
+    """Runs a range of a video job in one step.
 
     Status codes:
       INVALID_ARGUMENT     the files cannot be one recording, so the job fails
@@ -103,10 +102,10 @@ class RangesServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def RunVideoRange(
         self,
-        request_iterator: _MaybeAsyncIterator[_vision_pb2.Part],
+        request_iterator: _MaybeAsyncIterator[_ranges_pb2.RunVideoRangeRequest],
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_ranges_pb2.RunRangeResponse], _abc.AsyncIterator[_ranges_pb2.RunRangeResponse]]:
-        """Runs a range of a video job in one step. The request is a serialized `RunVideoRangeRequest` in parts.
+    ) -> _typing.Union[_abc.Iterator[_ranges_pb2.RunVideoRangeResponse], _abc.AsyncIterator[_ranges_pb2.RunVideoRangeResponse]]:
+        """Runs a range of a video job in one step.
 
         Status codes:
           INVALID_ARGUMENT     the files cannot be one recording, so the job fails

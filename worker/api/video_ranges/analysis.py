@@ -30,7 +30,7 @@ class Analysis:
 
     def __init__(
         self,
-        request: ranges_pb2.RunVideoRangeRequest,
+        request: ranges_pb2.VideoWork,
         span: video_ranges_pb2.VideoSpan,
         files: VideoFiles,
         pipeline: Pipeline,

@@ -17,7 +17,7 @@ from zoofleet._outputs.range_parts import encode_range_part
 from zoofleet._wire.parts import split
 from zoofleet._wire.sampling import stream_of
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.v1 import ranges_pb2, video_ranges_pb2, vision_pb2
+from zoofleet.v1 import ranges_pb2, video_ranges_pb2
 from zoofleet.worker.api.draining import unless_draining
 from zoofleet.worker.api.job_files import WorkerFiles
 from zoofleet.worker.api.video_file import VideoFiles
@@ -63,7 +63,7 @@ class VideoRanges:
 
     async def serve(
         self,
-        parts: AsyncIterator[vision_pb2.Part],
+        parts: AsyncIterator[ranges_pb2.RunVideoRangeRequest],
         context: grpc.aio.ServicerContext[Any, Any],
         draining: asyncio.Event,
     ) -> None:
@@ -78,7 +78,7 @@ class VideoRanges:
         async def ask_for_next() -> None:
             nonlocal has_asked
             has_asked = await self._ending.acquire()
-            await context.write(ranges_pb2.RunRangeResponse(is_started=True))
+            await context.write(ranges_pb2.RunVideoRangeResponse(is_started=True))
 
         try:
             if request.range.video.span:
@@ -93,11 +93,11 @@ class VideoRanges:
                 self._ending.release()
         step.video.SetInParent()  # an empty message would have no part
         for part in split("", step.SerializeToString()):
-            await context.write(ranges_pb2.RunRangeResponse(part=part))
+            await context.write(ranges_pb2.RunVideoRangeResponse(part=part))
 
     async def _run_span(
         self,
-        request: ranges_pb2.RunVideoRangeRequest,
+        request: ranges_pb2.VideoWork,
         files: VideoFiles,
         on_started: Callable[[], Awaitable[None]],
         draining: asyncio.Event,
@@ -121,16 +121,16 @@ class VideoRanges:
         return step
 
 
-async def _receive(parts: AsyncIterator[vision_pb2.Part]) -> ranges_pb2.RunVideoRangeRequest:
+async def _receive(parts: AsyncIterator[ranges_pb2.RunVideoRangeRequest]) -> ranges_pb2.VideoWork:
     data = bytearray()
-    async for part in parts:
-        data += part.data
+    async for message in parts:
+        data += message.part.data
         if len(data) > MAX_STEP_BYTES:
             raise InvalidArgumentError(f"the request has over {len(data)} bytes; accepted: {MAX_STEP_BYTES}")
     try:
-        request = ranges_pb2.RunVideoRangeRequest.FromString(bytes(data))
+        request = ranges_pb2.VideoWork.FromString(bytes(data))
     except DecodeError:
-        raise InvalidArgumentError("the parts are not a serialized RunVideoRangeRequest") from None
+        raise InvalidArgumentError("the parts are not a serialized VideoWork") from None
     if not request.job.tasks:
         raise InvalidArgumentError("the job has no tasks; a range needs at least one", "job.tasks")
     return request

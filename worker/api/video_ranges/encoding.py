@@ -26,7 +26,7 @@ from zoofleet.v1 import jobs_pb2, ranges_pb2, video_ranges_pb2, vision_pb2
 class SpanEncoder:
     """Makes the step of a span whose handover has arrived. It blocks."""
 
-    def __init__(self, request: ranges_pb2.RunVideoRangeRequest, span: video_ranges_pb2.VideoSpan) -> None:
+    def __init__(self, request: ranges_pb2.VideoWork, span: video_ranges_pb2.VideoSpan) -> None:
         self._job = request.job
         self._stage = f"{request.stage}-0"
         self._span = span

@@ -47,7 +47,7 @@ class Indexing:
     """
 
     def __init__(
-        self, request: ranges_pb2.RunVideoRangeRequest, files: VideoFiles, count_error: Callable[[ZoofleetError], None]
+        self, request: ranges_pb2.VideoWork, files: VideoFiles, count_error: Callable[[ZoofleetError], None]
     ) -> None:
         self._request = request
         self._files = files

@@ -15,7 +15,7 @@ _MAX_SEGMENTS: Final = 32
 
 
 def span_ranges(
-    request: ranges_pb2.RunVideoRangeRequest, files: Sequence[SpanFile], state: IndexHandover
+    request: ranges_pb2.VideoWork, files: Sequence[SpanFile], state: IndexHandover
 ) -> Iterator[ranges_pb2.Range]:
     """Yield the ranges that analyze whole files, and note in `state` what the next span waits for."""
     tasks = request.job.tasks
@@ -57,7 +57,7 @@ def _spans(files: Sequence[SpanFile], max_frames: int, *, is_joined: bool) -> It
         yield span, is_joined
 
 
-def _span_frames(request: ranges_pb2.RunVideoRangeRequest, files: Sequence[SpanFile]) -> int:
+def _span_frames(request: ranges_pb2.VideoWork, files: Sequence[SpanFile]) -> int:
     if any(map(_has_large_results, request.job.tasks)):
         return 1
     if request.worker_count < 2:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import asynccontextmanager
@@ -16,11 +15,9 @@ from google.rpc import code_pb2
 from zoofleet._serving.faults import fault
 from zoofleet._storage.calls import in_thread
 from zoofleet._values.outcomes.batch import OutcomeBatch
-from zoofleet._values.result_batch import ResultBatch
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.deadlines import deadline_of
-from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, item_too_large
 from zoofleet._wire.splice import string_field
 from zoofleet._wire.tracing import is_traced, trace_of
@@ -135,7 +132,7 @@ class ItemRunner:
         self._spec = Spec(task.model, task.options, task.precision, task.bulk, encode_batch=self._encode_batch)
         self._media_count = task.kind.media_count
         self._takes_runs = task.subimages is None and not task.message.HasField("video")
-        is_large = not self._takes_runs or task.kind not in (TaskKind.CLASSIFY, TaskKind.DETECT)
+        is_large = not self._takes_runs or task.has_large_results
         self.stream_items = config.resolved_stream_items(large_results=is_large)
         """The maximum items that the caller should have in flight."""
         self.run_items = config.resolved_run_items(large_results=is_large) if task.bulk else 1
@@ -258,9 +255,7 @@ class ItemRunner:
             asyncio.get_running_loop().call_later(_GATHER_SECONDS, self._post_downloaded)
 
     def _encode_batch(self, works: Sequence[_Pending], outcomes: OutcomeBatch) -> Sequence[Any]:
-        now = time.monotonic()
-        nanoseconds = [int((now - work.start) * 1e9) for work in works]
-        batch = ResultBatch(self._task.message, outcomes, [work.precision.value for work in works], nanoseconds)
+        batch = self._task.results(works, outcomes)
         if self._as_rows:
             return [(batch, row) for row in range(len(works))]
         results = zip(works, batch.serialized(), strict=True)

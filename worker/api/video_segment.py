@@ -12,13 +12,14 @@ from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLargeError
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.frame_runs import FrameRuns
 from zoofleet.worker.api.video_task import TaskState, keeps_yuv_for, min_side_for, task_state
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.ffmpeg.decode_file import decode_segment
 from zoofleet.worker.runtime.cache.model_cache import Residency
-from zoofleet.worker.video.frames import DecodedFrames, TakenFrame, lookahead
+from zoofleet.worker.video.frames import STARTED_FRAMES, DecodedFrames, TakenFrame, lookahead
 
 __all__ = ["Segments"]
 
@@ -119,17 +120,18 @@ class Segments:
     ) -> vision_pb2.SegmentResults:
         """Return the results of the frames from `first_index` on."""
         results = vision_pb2.SegmentResults()
-        size = 0
-        running: deque[tuple[TakenFrame, bool, asyncio.Task[vision_pb2.Result] | None]] = deque()
+        size = gathered = 0
+        limit = self._frame_limit(state)
+        runs = FrameRuns(self._pipeline, state.task, deadline)
+        running: deque[tuple[TakenFrame, bool, bool]] = deque()
 
         async def write_first() -> None:
             nonlocal size
-            frame, has_result, work = running[0]
+            frame, has_result, needs_model = running.popleft()
             written = results.frames.add(frame_index=frame.index, ticks=frame.ticks, key_frame=frame.is_key)
             written.pts.FromNanoseconds(int(frame.pts * 1e9))
             if has_result:
-                written.results.append(await state.result(frame, work, self._pipeline))
-            running.popleft()
+                written.results.append(await state.result(frame, runs.next() if needs_model else None, self._pipeline))
             size += written.ByteSize()
             if size > SEGMENT_RESULT_BYTES:
                 raise ItemTooLargeError(
@@ -143,19 +145,30 @@ class Segments:
                 item = await state.add(frame.image, self._pipeline, self._residency)
                 if frame.index < first_index:
                     continue
-                work = None
-                if item is not None and state.needs_model(frame, 0):
-                    work = asyncio.create_task(state.task.run(self._pipeline, str(frame.index), item, deadline))
-                running.append((frame, item is not None, work))
-                if len(running) >= lookahead(frame.image):
+                needs_model = False
+                if item is not None and (needs_model := state.needs_model(frame, 0)):
+                    runs.add(str(frame.index), item)
+                running.append((frame, item is not None, needs_model))
+                gathered += 1
+                ahead = lookahead(frame.image, limit)
+                if gathered >= ahead // 2 or not state.task.bulk:  # one run is decoded while the other computes
+                    runs.post()
+                    gathered = 0
+                while len(running) >= ahead:
                     await write_first()
+            runs.post()
             while running:
                 await write_first()
         finally:
-            for _, _, work in running:
-                if work is not None:
-                    work.cancel()
+            runs.close()
         return results
+
+    def _frame_limit(self, state: TaskState) -> int:
+        """Return the maximum frames of a segment in flight. All segments share the items of one stream of images."""
+        # With motion gating, the frames in flight would repeat a transient error.
+        if state.task.has_large_results or state.options.motion_gating:
+            return STARTED_FRAMES
+        return max(self._config.resolved_stream_items() // self.at_once, STARTED_FRAMES)
 
     @staticmethod
     async def _next(frames: DecodedFrames, results: vision_pb2.SegmentResults) -> TakenFrame | None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import dataclasses
 import functools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from zoofleet._catalog import ModelName
 from zoofleet._values.outcomes import OUTCOME_KINDS
-from zoofleet._values.result_batch import success
+from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.result_batch import ResultBatch, success
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, resolve
@@ -23,6 +24,7 @@ from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.engine.items import Item
 from zoofleet.worker.engine.pipeline import Pipeline, Spec
 from zoofleet.worker.engine.subimages import Subimages
+from zoofleet.worker.engine.work import Work
 from zoofleet.worker.runtime.runners.task_runners import runner_type
 
 __all__ = ["VisionTask"]
@@ -62,6 +64,11 @@ class VisionTask:
         return cls(
             model, kind, options(**values), Precision(message.precision), bulk, message, _subimages(message.detect)
         )
+
+    @property
+    def has_large_results(self) -> bool:
+        """Whether the result for one image may take megabytes."""
+        return self.subimages is not None or self.kind not in (TaskKind.CLASSIFY, TaskKind.DETECT)
 
     async def run(
         self,
@@ -111,6 +118,12 @@ class VisionTask:
             getattr(result, outcome.field).CopyFrom(OUTCOME_KINDS[outcome.field].encode(outcome, self.message))
         result.duration.FromNanoseconds(int((time.monotonic() - arrived) * 1e9))
         return result
+
+    def results(self, works: Sequence[Work], outcomes: OutcomeBatch) -> ResultBatch:
+        """Return the results of a batch's works."""
+        now = time.monotonic()
+        nanoseconds = [int((now - work.start) * 1e9) for work in works]
+        return ResultBatch(self.message, outcomes, [work.precision.value for work in works], nanoseconds)
 
 
 def _subimages(options: vision_pb2.DetectOptions) -> Subimages | None:

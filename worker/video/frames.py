@@ -62,10 +62,10 @@ class _Hardware:
 _hardware: Final = _Hardware()
 
 
-def lookahead(image: Image.Image) -> int:
+def lookahead(image: Image.Image, limit: int = STARTED_FRAMES) -> int:
     """Return how many frames of an image's size may be worked on at once."""
     height, width = original_size(image)  # label maps have this size
-    return min(max(MAX_PIXELS // (width * height), 2), STARTED_FRAMES)
+    return min(max(MAX_PIXELS // (width * height), 2), limit)
 
 
 @dataclass(frozen=True, slots=True)

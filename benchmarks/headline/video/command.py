@@ -11,7 +11,11 @@ from zoofleet._cli import app
 
 def job(command: str, options: list[str], video: str, rate: float, out: str) -> None:
     sampling = ["--frames-per-second", str(rate)]
-    sys.argv = ["zoofleet", command, video, "--out", out, "--no-annotate", *sampling, *options]
+    if command == "submit":
+        places = ["--manifest", f"{video}*", "--output-uri", out, "--output-format", "jsonl"]
+    else:
+        places = [video, "--out", out, "--no-annotate"]
+    sys.argv = ["zoofleet", command, *places, *sampling, *options]
     try:
         app()
     except SystemExit as ended:

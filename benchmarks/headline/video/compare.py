@@ -35,7 +35,7 @@ COMMANDS = {
     "`video`": ("video", "exact"),
 }
 ROWS = {
-    "Every frame": ("h264", inputs.RATE, 2),
+    "Every frame": ("h264", inputs.RATE, 15),
     "2 frames/s": ("h264", 2, 8),
     "HEVC, 2 frames/s": ("hevc", 2, 8),
     "HEVC, every frame": ("hevc", inputs.RATE, 2),
@@ -67,9 +67,8 @@ class Contestant:
             if not running.stdout.readline():
                 raise SystemExit(f"a contestant exited. Its log ends with:\n{self.program.log.read_text()[-4000:]}")
             seconds, cpu_seconds = time.perf_counter() - started, self._cpu_seconds() - before
-            (results,) = Path(out).glob("*.jsonl")
-            records = [json.loads(line) for line in results.read_text().splitlines()]
-        labels = {record["frame"]: sorted(record["results"][0]["labels"]) for record in records}
+            records = [json.loads(line) for part in Path(out).glob("*.jsonl") for line in part.read_text().splitlines()]
+        labels = {record["frame"]: sorted(record.get("results", [record])[0]["labels"]) for record in records}
         return {"frames": len(records), "seconds": round(seconds, 3), "cpu_seconds": round(cpu_seconds, 3)}, labels
 
     def _cpu_seconds(self) -> float:

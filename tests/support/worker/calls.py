@@ -16,6 +16,7 @@ from zoofleet._values.results import Result
 from zoofleet._wire.calls import Ending, typed_errors
 from zoofleet._wire.kinds import TaskKind, resolve
 from zoofleet._wire.parts import Joiner
+from zoofleet._wire.traffic import BULK_METADATA
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 
 
@@ -119,6 +120,7 @@ async def run_segments(
             yield kind.request(item=item)
 
     async with grpc.aio.insecure_channel(address) as channel:
-        async for response in responses_of(getattr(vision_pb2_grpc.VisionStub(channel), kind.method)(requests())):
+        method = getattr(vision_pb2_grpc.VisionStub(channel), kind.method)
+        async for response in responses_of(method(requests(), metadata=BULK_METADATA)):
             results += [result for _, result in joiner.take(response) if isinstance(result, vision_pb2.Result)]
     return sorted(results, key=lambda result: -int(result.item_id.rpartition("-")[2]))

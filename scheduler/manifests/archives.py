@@ -82,20 +82,19 @@ class ArchiveReader(ManifestReader):
             cameras[camera_of(file.name, self._options.layout) if self._options.joined else ""].append(file)
         if not cameras and not +skipped:
             return None
-        resumptions: dict[str, Resumption] = {}
+        resumptions: dict[str, list[Resumption]] = {}
         if self._options.joined:
             for files in cameras.values():
                 self._order(files)
             if self._spec.output.format == jobs_pb2.Output.FORMAT_DELTA:
-                resumptions = find_resumptions(self._outputs, self._spec, cameras, charge)
+                resumptions = find_resumptions(self._outputs, self._spec, cameras, charge, self.choices.warn)
         chains = []
         for number, (camera, files) in enumerate(cameras.items()):
-            resumption = resumptions.get(camera, Resumption())
-            done = files[: resumption.first]
+            runs = resumptions.get(camera, [Resumption(range(len(files)))])
+            running = set(chain.from_iterable(run.places for run in runs))
+            done = (file for place, file in enumerate(files) if place not in running)
             skipped.update(FileKind.OUTSIDE_TIME_RANGE if each.is_marginal else each.done_reason for each in done)
-            if resumption.warning:
-                self.choices.warn(resumption.warning)
-            chains.append(list(self._ranges(number, files[resumption.first :], resumption.handover)))
+            chains.append(self._ranges(number, files, runs))
         skipped.update(self.listing.total.by_reason if self.listing else {})
         in_turn = [each for each in chain.from_iterable(zip_longest(*chains)) if each is not None]
         return ArchivePlan("", b"", skipped=SkipCounts(dict(+skipped)), ranges=in_turn)
@@ -171,17 +170,16 @@ class ArchiveReader(ManifestReader):
                     "layout",
                 )
 
-    def _ranges(self, camera: int, files: Sequence[ArchiveFile], handover: bytes) -> Iterator[ranges_pb2.Range]:
-        is_joined = self._options.joined
-        size = _JOINED_VIDEOS if is_joined else RANGE_VIDEOS
-        for start in range(0, len(files), size):
-            some = files[start : start + size]
-            made = pack([file.listed for file in some])
-            made.video.marginal_ids.extend(file.name for file in some if file.is_marginal)
-            if is_joined and start:
-                made.video.after.append(f"files-{camera}-{start}")
-            else:
-                made.video.start = handover
-            if is_joined and start + size < len(files):
-                made.video.handover_name = f"files-{camera}-{start + size}"
-            yield made
+    def _ranges(self, camera: int, files: Sequence[ArchiveFile], runs: Sequence[Resumption]) -> list[ranges_pb2.Range]:
+        size = _JOINED_VIDEOS if self._options.joined else RANGE_VIDEOS
+        ranges = []
+        for run in runs:
+            for start in range(0, len(run.places), size):
+                some = [files[place] for place in run.places[start : start + size]]
+                ranges.append(made := pack([file.listed for file in some]))
+                made.video.marginal_ids.extend(file.name for file in some if file.is_marginal)
+                made.video.start = b"" if start else run.handover
+        for number, (earlier, later) in enumerate(pairwise(ranges if self._options.joined else ())):
+            earlier.video.handover_name = f"files-{camera}-{number}"
+            later.video.after.append(earlier.video.handover_name)
+        return ranges

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -27,8 +27,8 @@ from zoofleet._storage.calls import progress
 from zoofleet._storage.folder_files import FolderFiles
 from zoofleet._storage.storage import Storage
 from zoofleet._values.layouts import CAMERA
-from zoofleet._values.recordings import ROUNDING, limits_in, recording_digest
-from zoofleet._values.video_names import camera_of, named_time, order_of
+from zoofleet._values.recordings import ROUNDING, clock_limits, limits_in, recording_digest
+from zoofleet._values.video_names import camera_of, named_time, order_of, series_of
 from zoofleet._wire.sources import uri_name
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -41,8 +41,12 @@ _OLD_CHECKPOINTS: Final = 1000
 """Checkpoints before a camera's first file that are collected before all but the latest half are dropped."""
 
 _STALE_WARNING: Final = (
-    "the table has footage after {!r} that this job does not cover, whose track IDs and running totals do not "
-    "include the new results; to update them, run the job on all later files too"
+    "the table has footage after {!r} that this job does not cover, so its tracks and running totals do not "
+    "continue the new results; to update them, run the job on all later files too"
+)
+_GROWN_WARNING: Final = (
+    "{!r} has changed, and may now have frames before the time range that no job has analyzed; to add them, pass an "
+    "earlier --since"
 )
 
 
@@ -77,11 +81,10 @@ class ArchiveFile:
 
 @dataclass(frozen=True, slots=True)
 class Resumption:
-    """The place of a camera's first file to run, and the serialized `IndexHandover` before it."""
+    """The places of consecutive files of a camera that must run, and the serialized `IndexHandover` before them."""
 
-    first: int = 0
+    places: range
     handover: bytes = b""
-    warning: str = ""
 
 
 @dataclass(slots=True, eq=False)
@@ -106,8 +109,12 @@ _Piece = tuple[bytes, _Checkpoint]
 
 
 def find_resumptions(
-    storage: Storage, spec: jobs_pb2.Job, cameras: Mapping[str, Sequence[ArchiveFile]], charge: Charge
-) -> dict[str, Resumption]:
+    storage: Storage,
+    spec: jobs_pb2.Job,
+    cameras: Mapping[str, Sequence[ArchiveFile]],
+    charge: Charge,
+    warn: Callable[[str], None],
+) -> dict[str, list[Resumption]]:
     """Return where the cameras resume that the job's table knows, given their files in order. This blocks.
 
     Raises:
@@ -122,7 +129,7 @@ def find_resumptions(
             return {}
         table = _Table(snapshot, spec)
         return {
-            camera: _Walk(spec, cameras[camera], checkpoints).resumption(table)
+            camera: list(_Walk(spec, cameras[camera], checkpoints, warn).resumptions(table))
             for camera, checkpoints in table.checkpoints(cameras, charge).items()
         }
 
@@ -188,7 +195,14 @@ class _Table:
 class _Walk:
     """Compares one camera's files with its stored footage, from the earliest on."""
 
-    def __init__(self, spec: jobs_pb2.Job, files: Sequence[ArchiveFile], checkpoints: Sequence[_Checkpoint]) -> None:
+    def __init__(
+        self,
+        spec: jobs_pb2.Job,
+        files: Sequence[ArchiveFile],
+        checkpoints: Sequence[_Checkpoint],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._warn = warn
         self._options = spec.tasks[0].video.recording
         self._files = files
         self._prunes = spec.output.prune
@@ -206,37 +220,46 @@ class _Walk:
         self._ids: set[str] = set()
         """The footage that the next one may continue. Any if empty, because old rows may have been deleted."""
 
-    def resumption(self, table: _Table) -> Resumption:
-        """Return where the camera resumes."""
-        sources, place = self._in_order(), 0
-        for source in sources:
+    def resumptions(self, table: _Table) -> Iterator[Resumption]:
+        """Yield what must run. Footage that only the table has cannot run again, so later files still continue it."""
+        place, changed = 0, None
+        for source in self._in_order():
             progress()
-            if source not in self._listed:
-                for footage, checkpoint in self._footage_of(source):
-                    self._accept(footage, checkpoint, place)
-            elif self._is_done(self._files[place], place):
+            if source in self._listed:
+                if changed is None and not self._is_done(self._files[place], place):
+                    changed = place
                 place += 1
-            else:
-                break
-        else:
-            return Resumption(len(self._files))
-        is_stale = sources[-1] not in self._listed and not all(file.is_marginal for file in self._files[place:])
-        warning = _STALE_WARNING.format(self._files[place].name) if is_stale else ""
+                continue
+            pieces = self._footage_of(source)
+            if changed is not None and any(_ends(*piece) for piece in pieces):
+                if not all(file.is_marginal for file in self._files[changed:place]):
+                    self._warn(_STALE_WARNING.format(self._files[changed].name))
+                yield Resumption(range(self._first, place), self._handover(table))
+                changed = None
+            for piece in pieces:
+                self._accept(*piece, place)
+        if changed is not None:
+            yield Resumption(range(self._first, place), self._handover(table))
+
+    def _handover(self, table: _Table) -> bytes:
         if self._head is None:
-            return Resumption(warning=warning)
+            return b""
         last = Footage.FromString(self._head.footage[-1])
         handover = IndexHandover(placement=last.placement, last=last)
         handover.start = table.handover(self._head).SerializeToString()
         if last.source in self._listed:
             handover.item.CopyFrom(video_of(self._listed[last.source].listed)[0])
-        return Resumption(self._first, handover.SerializeToString(), warning)
+        return handover.SerializeToString()
 
     def _own(self, checkpoints: Sequence[_Checkpoint], manifest: str) -> Sequence[_Checkpoint]:
-        """Without camera names, a recording is what this manifest, or one with some of the same files, has stored."""
+        """Without camera names, a recording is what this manifest, or one with the same series of files, has stored."""
         if CAMERA in self._options.layout:
             return checkpoints
-        sharing = (each for each in checkpoints if Footage.FromString(each.footage[-1]).source in self._listed)
-        manifests = {manifest, *(each.manifest for each in sharing)}
+        series, manifests = {series_of(file.source) for file in self._files if file.time is not None}, {manifest}
+        for checkpoint in checkpoints:
+            source = Footage.FromString(checkpoint.footage[-1]).source
+            if checkpoint.manifest not in manifests and (source in self._listed or series_of(source) in series):
+                manifests.add(checkpoint.manifest)
         return [each for each in checkpoints if each.manifest in manifests]
 
     def _in_order(self) -> list[str]:
@@ -282,6 +305,8 @@ class _Walk:
                 self._accept(footage, checkpoint, place)
             elif footage.id and (not is_readable or footage.since_seconds < until - ROUNDING):
                 inside.append((footage, checkpoint))
+            if footage.id and footage.version != file.version and self._ended_before_range(footage, file):
+                self._warn(_GROWN_WARNING.format(file.name))
             if footage.version == file.version and not checkpoint.is_incomplete:
                 current.append(footage)
         if not self._covers(file, current):
@@ -297,6 +322,13 @@ class _Walk:
         if self._head is not None and Footage.FromString(self._head.footage[-1]).source == file.source:
             self._first = place + 1
         return True
+
+    def _ended_before_range(self, footage: Footage, file: ArchiveFile) -> bool:
+        """Return whether an earlier version of a file had no more frames when the time range began."""
+        if not footage.placement.frame_count:
+            return file.time is not None and file.time < clock_limits(self._options)[0]
+        since, _ = limits_in(footage.placement, self._options)
+        return footage.until_seconds == math.inf and footage.placement.duration_seconds < since - ROUNDING
 
     def _covers(self, file: ArchiveFile, footage: Sequence[Footage]) -> bool:
         if not footage:
@@ -314,5 +346,10 @@ class _Walk:
     def _accept(self, footage: Footage, checkpoint: _Checkpoint, next_place: int) -> None:
         if footage.id:
             self._ids.add(footage.id)
-            if footage.id == Footage.FromString(checkpoint.footage[-1]).id:
-                self._head, self._first = checkpoint, next_place
+        if _ends(footage, checkpoint):
+            self._head, self._first = checkpoint, next_place
+
+
+def _ends(footage: Footage, checkpoint: _Checkpoint) -> bool:
+    """Return whether a checkpoint has the state right after some of its footage."""
+    return footage.id == Footage.FromString(checkpoint.footage[-1]).id

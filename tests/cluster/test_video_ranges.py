@@ -72,9 +72,10 @@ class Site:
         self.fleet, self.client, self.folder, self.archive = fleet, client, folder, folder / "archive"
 
     def submit(self, out="table", tasks=(COUNT,), *, source=None, form=OutputFormat.DELTA, layout=LAYOUT, **options):
+        output = Output((self.folder / out).as_uri(), form, prune=options.pop("prune", False))
         tasks = [replace(task, recording=Recording(layout=layout, **options)) for task in tasks]
         source = source or Manifest(f"{self.archive.as_uri()}/")
-        return self.client.create_job(source, tasks, output=Output((self.folder / out).as_uri(), form))
+        return self.client.create_job(source, tasks, output=output)
 
     def run(self, *arguments, **options):
         """Return the finished job, and set `analyzed` to the process of each frame that a model saw."""
@@ -176,6 +177,27 @@ def test_a_night_opens_only_new_files_after_deletions_and_compaction(site):
     assert (last.camera, line.in_count + line.out_count) == ("yard", crossings(site.counted(camera="yard")))
 
 
+def test_footage_that_only_the_table_has_stays_in_the_totals(site):
+    paths = in_files(site, "door", 4)
+    site.run()
+    paths[2].unlink()
+    paths[1].touch()
+    in_files(site, "door", 1, start=4)
+    job = site.run()
+    assert len(site.analyzed) == len(list(site.client.read_video_results(job.name))) == 100
+    assert "does not cover" in job.warnings[0]
+    assert not site.run(prune=True, since=time_of(200)).warnings and not site.analyzed
+    assert site.counted() == site.uncut(range(250))
+
+
+def test_a_file_that_grew_before_the_time_range_is_reported(site):
+    record(site.archive, "door", range(10))
+    site.run(until=time_of(20))
+    record(site.archive, "door", range(30))
+    assert "earlier --since" in site.run(since=time_of(20)).warnings[0]
+    assert [(row["frame"], row["gap_seconds"]) for row in site.rows()[9:11]] == [(9, 0), (20, 2)]
+
+
 def test_a_damaged_file_is_an_error_once_and_a_gap_in_its_own_camera(site):
     in_files(site, "yard", 3)
     in_files(site, "door", 3)[1].write_bytes(b"not a video")
@@ -237,8 +259,9 @@ def test_footage_that_two_files_repeat_counts_once(site):
 def test_recordings_without_camera_names_stay_apart_in_one_table(site):
     for start in (0, 50):
         for seed, camera in enumerate(("door", "yard")):
-            footage.write(site.archive / f"{camera}/{time_of(start):%Y%m%d-%H%M%S}.mp4", range(start, start + 50), seed)
-            site.run(layout="", source=Manifest(f"{site.archive.as_uri()}/{camera}/"))
+            daily = site.archive / f"{camera}/2027-03-0{1 + start // 50}"
+            footage.write(daily / f"{time_of(start):%Y%m%d-%H%M%S}.mp4", range(start, start + 50), seed)
+            site.run(layout="", source=Manifest(f"{daily.as_uri()}/"))
             assert len(site.analyzed) == 50
     assert site.counted() == site.uncut(range(100)) + site.uncut(range(100), 1)
 

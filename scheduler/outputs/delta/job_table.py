@@ -224,6 +224,8 @@ class JobTable:
             if time_range is not None:
                 replaced = where(rows, replaced, time_range.covers)
             pruned = gone.has(item_parts(keys)) & ~replaced
+            if time_range is not None:
+                pruned = where(rows, pruned, time_range.has_time)
             change.note += int(pruned.sum())
             return replaced | pruned
 

@@ -38,9 +38,10 @@ class TimeRange:
         is_among = pc.and_(
             pc.greater_equal(frame, self._first.take(places)), pc.less_equal(frame, self._last.take(places))
         )
-        return failed_rows(rows) | mask_of(is_among) | self._has_time(rows)
+        return failed_rows(rows) | mask_of(is_among) | self.has_time(rows)
 
-    def _has_time(self, rows: Any) -> Mask:
+    def has_time(self, rows: Any) -> Mask:
+        """Return which rows are known to be in the range."""
         options, inside = self._options, np.ones(rows.num_rows, np.bool_)
         if options.HasField("since_time") or options.HasField("until_time"):
             seconds = pc.divide(rows["time"].cast(pa.int64()).cast(pa.float64(), safe=False), 1e6)

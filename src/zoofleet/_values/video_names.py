@@ -23,6 +23,7 @@ _DATE_TIME: Final = re.compile(
     r"(?:[.,]?\d{3,6})?(Z\b|Z_)?(?!\d)",
     re.ASCII,
 )
+_DATE_FOLDER: Final = re.compile(r"(?<=/)(?:19|20)\d\d[-_./]?[01]\d[-_./]?[0-3]\d/", re.ASCII)
 _HALF_DAY: Final = re.compile(r"[ _\u202f]?([AP])M(?![a-z])", re.IGNORECASE)
 _OFFSET: Final = re.compile(r"([+-])(0\d|1[0-4]):?(00|30|45)(?!\d)", re.ASCII)
 _FURTHER_FIELD: Final = re.compile(r"[-_.:]\d\d(?!\d)", re.ASCII)
@@ -92,7 +93,9 @@ def has_scattered_time(name: str) -> bool:
 
 def series_of(name: str) -> str:
     """Return a path without its time, which is what the consecutive files of a camera have in common."""
-    return _UNIX_TIME.sub("", _DATE_TIME.sub("", _path(name)))
+    folders, _, file = _path(name).rpartition("/")
+    path = _DATE_FOLDER.sub("", f"{folders}/") + file if _DATE_TIME.search(file) else _path(name)
+    return _DATE_FOLDER.sub("", _UNIX_TIME.sub("", _DATE_TIME.sub("", path)))
 
 
 def camera_of(name: str, layout: str) -> str:

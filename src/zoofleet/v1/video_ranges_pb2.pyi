@@ -35,7 +35,7 @@ class VideoRange(message.Message):
     SPAN_FIELD_NUMBER: builtins.int
     MARGINAL_IDS_FIELD_NUMBER: builtins.int
     start: builtins.bytes
-    """The handover to continue from if `after` is empty."""
+    """The handover to continue from if `after` is empty. Files with both take only `segment_count` from `after`."""
     handover_name: builtins.str
     """The name of the handover that it leaves; empty if no range needs one."""
     span: builtins.bytes
@@ -180,10 +180,13 @@ class IndexHandover(message.Message):
     SEGMENT_COUNT_FIELD_NUMBER: builtins.int
     AFTER_FIELD_NUMBER: builtins.int
     START_FIELD_NUMBER: builtins.int
+    HAS_FOOTAGE_FIELD_NUMBER: builtins.int
     segment_count: builtins.int
     """The camera's segments in this job so far."""
     start: builtins.bytes
     """The `start` of the next span."""
+    has_footage: builtins.bool
+    """Whether this job has had footage since the checkpoint that it continues."""
     @builtins.property
     def placement(self) -> vision_pb2.Placement:
         """The last file's placement."""
@@ -214,10 +217,11 @@ class IndexHandover(message.Message):
         segment_count: builtins.int = ...,
         after: abc.Iterable[builtins.str] | None = ...,
         start: builtins.bytes = ...,
+        has_footage: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["item", b"item", "last", b"last", "placement", b"placement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["after", b"after", "item", b"item", "last", b"last", "pending", b"pending", "placement", b"placement", "segment_count", b"segment_count", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["after", b"after", "has_footage", b"has_footage", "item", b"item", "last", b"last", "pending", b"pending", "placement", b"placement", "segment_count", b"segment_count", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

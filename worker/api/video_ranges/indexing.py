@@ -55,7 +55,8 @@ class Indexing:
         self._tasks = request.job.tasks
         self._options = self._tasks[0].video.recording
         self._has_checkpoints = self._options.joined and request.job.output.format == jobs_pb2.Output.FORMAT_DELTA
-        self._state = IndexHandover.FromString(request.handover)
+        self._state = IndexHandover.FromString(request.range.video.start or request.handover)
+        self._state.segment_count = IndexHandover.FromString(request.handover).segment_count
         self._step = ranges_pb2.RangeStep()
         self._divided: list[SpanFile] = []
 
@@ -134,7 +135,7 @@ class Indexing:
         state, own = self._state, recordings.describe(item.item_id, index, self._options)
         if previous is None:
             return recordings.place(own, None, self._options)
-        if not state.segment_count and state.last.source == item.source.name:  # an earlier job ended within it
+        if not state.has_footage and state.last.source == item.source.name:  # an earlier job ended within it
             placement = copy.deepcopy(previous)
             placement.frame_count, placement.duration_seconds = own.frame_count, own.duration_seconds
             return placement
@@ -183,7 +184,7 @@ class Indexing:
     def _with_gap(self, placement: Placement, first_seconds: float) -> Placement:
         """Return a placement whose gap includes the footage that the time ranges of two jobs have left out."""
         placed, state = copy.deepcopy(placement), self._state
-        if state.HasField("last") and not state.segment_count and placement.gap_seconds >= 0:
+        if state.HasField("last") and not state.has_footage and placement.gap_seconds >= 0:
             gap = placement.start_seconds + first_seconds - state.last.end_seconds
             placed.gap_seconds = gap if gap > recordings.TOLERANCE else 0.0
         return placed
@@ -198,7 +199,7 @@ class Indexing:
 
     def _skip(self, footage: Footage) -> None:
         self._step.skipped[FileKind.OUTSIDE_TIME_RANGE] += 1
-        if self._has_checkpoints and not self._state.segment_count:  # no row follows those after the range
+        if self._has_checkpoints and not self._state.has_footage:  # no row follows those after the range
             self._state.pending.append(footage)
 
     def _append(
@@ -227,6 +228,7 @@ class Indexing:
         """Give each task's last row a checkpoint, if all have a row. Otherwise, a later file's covers this one."""
         state = self._state
         footage.id, footage.previous_id = secrets.token_hex(8), state.last.id
+        state.has_footage = True
         state.last.CopyFrom(footage)
         state.pending.append(footage)
         if rowless := [place for place in range(len(self._tasks)) if place not in last_rows]:

@@ -163,7 +163,7 @@ class SegmentItems:
         except (OSError, ValueError) as error:
             self._placements.setdefault(name, place(vision_pb2.Placement(), self._previous, self._recording))
             yield failed_segment(name, end, error if isinstance(error, ZoofleetError) else read_error(path, error))
-        if self._previous is not None:
+        if self._recording.joined and self._previous is not None:
             check_clock(name, self._placements[name])
         self._previous = self._placements.get(name)
 

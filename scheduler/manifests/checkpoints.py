@@ -44,6 +44,7 @@ _STALE_WARNING: Final = (
     "the table has footage after {!r} that this job does not cover, so its tracks and running totals do not "
     "continue the new results; to update them, run the job on all later files too"
 )
+_RESTART_WARNING: Final = "the table no longer has the footage before {!r}, so tracks and totals start again there"
 _GROWN_WARNING: Final = (
     "{!r} has changed, and may now have frames before the time range that no job has analyzed; to add them, pass an "
     "earlier --since"
@@ -205,7 +206,7 @@ class _Walk:
         self._warn = warn
         self._options = spec.tasks[0].video.recording
         self._files = files
-        self._prunes = spec.output.prune
+        self._spec = spec
         self._listed = {file.source: file for file in files}
         self._pieces: dict[str, list[_Piece]] = defaultdict(list)
         self._names: dict[str, str] = {}
@@ -243,6 +244,8 @@ class _Walk:
 
     def _handover(self, table: _Table) -> bytes:
         if self._head is None:
+            if any(footage.previous_id for footage, _ in self._footage_of(self._files[0].source)[:1]):
+                self._warn(_RESTART_WARNING.format(self._files[0].name))
             return b""
         last = Footage.FromString(self._head.footage[-1])
         handover = IndexHandover(placement=last.placement, last=last)
@@ -284,12 +287,18 @@ class _Walk:
         for source in others:
             if (file := by_time.get(named_time(self._names[source], self._options))) is None:
                 kept.append(source)
-            elif not self._prunes:
+            elif not self._prunes(source):
                 raise FailedPreconditionError(
                     f"{file.source!r} has the same camera and time as {source!r} in the table, so it would be counted "
-                    "twice; if the file has moved, pass --prune-all, and otherwise use another table or --layout"
+                    "twice; restore its path, delete the other's rows, or use another table"
                 )
         return kept
+
+    def _prunes(self, source: str) -> bool:
+        """Return whether the job removes the rows of a file that it does not list."""
+        output, manifest = self._spec.output, uri_name(self._spec.manifest_uri)
+        is_own = all(checkpoint.manifest == manifest for _, checkpoint in self._pieces[source])
+        return output.prune_all or (output.prune and is_own)
 
     def _footage_of(self, source: str) -> list[tuple[Footage, _Checkpoint]]:
         pieces = [(Footage.FromString(data), checkpoint) for data, checkpoint in self._pieces.get(source, ())]

@@ -85,7 +85,8 @@ def test_sampling_continues_across_files(tmp_path, sampling):
 
 
 def test_names_give_times_gaps_and_overlaps(tmp_path):
-    files = {f"20270301_0900{second:02}.mp4": clip(110) for second in (0, 4, 30, 31)}
+    files = {f"20270301_0900{second:02}.mp4": clip(110) for second in (0, 4, 30)}
+    files["20270301_090031.mp4"] = video("mp4", "libx264", count=110, size=(64, 64))  # a clip repeats every 32 frames
     files["20270301_090020.mp4"] = b""
     found = segments(tmp_path, files, recording=Recording(time_zone="Europe/Berlin"))
     assert starts(found) == [(0, 0), (4.4, 0), (30, pytest.approx(21.6)), (31, pytest.approx(-3.4))]

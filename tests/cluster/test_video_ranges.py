@@ -190,6 +190,21 @@ def test_footage_that_only_the_table_has_stays_in_the_totals(site):
     assert site.counted() == site.uncut(range(250))
 
 
+def test_unsampled_footage_between_two_time_ranges_is_no_gap(site):
+    in_files(site, "door", 3)
+    for limits in ({"until": time_of(115)}, {"since": time_of(115)}):
+        site.run(tasks=[replace(COUNT, frame_step=70)], **limits)
+    assert [(row["time"], row["gap_seconds"]) for row in site.rows()] == [(time_of(at), 0) for at in (0, 70, 140)]
+
+
+def test_names_decide_an_overlap_with_a_deleted_file(site):
+    for start in (0, 10):
+        path = record(site.archive, "door", range(start, start + 15))
+        assert len(site.run().warnings) == bool(start)
+        path.unlink()
+    assert [row["time"] for row in site.rows()] == list(map(time_of, range(25)))
+
+
 def test_a_file_that_grew_before_the_time_range_is_reported(site):
     record(site.archive, "door", range(10))
     site.run(until=time_of(20))

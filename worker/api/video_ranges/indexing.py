@@ -153,9 +153,13 @@ class Indexing:
                 return await asyncio.to_thread(count_repeated, tail, head, index.seconds, overlap)
             except ZoofleetError as error:
                 check_final(self._request, vision_pb2.Result(error=to_status(error)))
-        self._warn(f"{item.item_id} may repeat {overlap:.1f} s of the previous file, which is no longer available")
-        # A recorder repeats as much at each border.
-        return min(self._state.placement.repeated_frame_count, len(index) - 1)
+        self._warn(
+            f"{item.item_id} may repeat {overlap:.1f} s of the previous file, which is unavailable for comparison"
+        )
+        # A recorder repeats as much at each border. Otherwise only the names can tell, as in a still scene.
+        is_likely = 1 <= overlap <= recordings.TOLERANCE
+        by_names = int(index.seconds.searchsorted(overlap - recordings.ROUNDING)) if is_likely else 0
+        return min(self._state.placement.repeated_frame_count or by_names, len(index) - 1)
 
     def _divide(self, item: vision_pb2.Item, index: VideoIndex, placement: Placement) -> None:
         try:
@@ -171,7 +175,7 @@ class Indexing:
             self._skip(footage)
             return
         self._warn(index.warning and f"{item.item_id}: {index.warning}")
-        placed = self._with_gap(placement, float(index.seconds[frames.start])) if self._options.joined else None
+        placed = self._with_gap(placement, index, frames.start) if self._options.joined else None
         video = SegmentedVideo(item.item_id, index, self._tasks, placement=placed)
         segments = list(video.outlines())
         last_rows = {
@@ -181,12 +185,16 @@ class Indexing:
             last_rows = dict.fromkeys(range(len(self._tasks)), len(index))
         self._append(item, segments, footage, video.last_results, last_rows)
 
-    def _with_gap(self, placement: Placement, first_seconds: float) -> Placement:
+    def _with_gap(self, placement: Placement, index: VideoIndex, first: int) -> Placement:
         """Return a placement whose gap includes the footage that the time ranges of two jobs have left out."""
         placed, state = copy.deepcopy(placement), self._state
         if state.HasField("last") and not state.has_footage and placement.gap_seconds >= 0:
-            gap = placement.start_seconds + first_seconds - state.last.end_seconds
-            placed.gap_seconds = gap if gap > recordings.TOLERANCE else 0.0
+            gap = placement.start_seconds + float(index.seconds[first]) - state.last.end_seconds
+            # The earlier job stored nothing about the footage after its last sampled frame.
+            if gap > max(recordings.TOLERANCE, *(_interval(task.video, placement) for task in self._tasks)):
+                placed.gap_seconds = gap
+            elif first > placement.repeated_frame_count:
+                placed.gap_seconds = 0.0
         return placed
 
     def _add_failed(self, item: vision_pb2.Item, placement: Placement, error: ZoofleetError) -> None:
@@ -244,6 +252,13 @@ class Indexing:
     def _warn(self, warning: str) -> None:
         if warning and warning not in self._step.warnings:
             self._step.warnings.append(warning)
+
+
+def _interval(options: vision_pb2.VideoTaskOptions, placement: Placement) -> float:
+    """Return the seconds between the frames that a task samples by rate or by step, and otherwise 0."""
+    if options.frames_per_second:
+        return 1 / options.frames_per_second
+    return options.frame_step * placement.duration_seconds / placement.frame_count
 
 
 def _footage(item: vision_pb2.Item, placement: Placement, since: float, until: float, end: float) -> Footage:

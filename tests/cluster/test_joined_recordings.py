@@ -95,7 +95,7 @@ def test_files_are_counted_as_the_whole(cluster, tmp_path):
         (tmp_path / "b").as_uri(),
     )
     options += ("--lease", "5", "--heartbeat-interval", "0.5", "--heartbeat-timeout", "5", "--sweep-interval", "0.2")
-    options += ("--redis-timeout", "4")
+    options += ("--redis-timeout", "4", "--output-part-bytes", "16384")  # many spans, so that the kills interrupt
     scheduler = cluster.start_scheduler(*options)
     workers = [cluster.start_worker(*allowed) for _ in range(2)]
     with Client(cluster.address) as client:

@@ -79,7 +79,10 @@ def test_one_healthy_worker_finishes_every_job(cluster, mount, tmp_path):
             assert {job.mode for job in jobs} == {mode}
             assert named_in(jobs) == faulty
     with Client(cluster.addresses[0]) as client:
-        assert named_in([run_videos(client, mount, tmp_path / "frames")]) == faulty
+        jobs = []
+        while named_in(jobs) != faulty and len(jobs) < 30:  # a small job has too few ranges to reach every worker
+            jobs.append(run_videos(client, mount, tmp_path / f"frames-{len(jobs)}"))
+        assert named_in(jobs) == faulty
         assert {each.name for each in client.list_workers() if each.error_count} == faulty
 
 

@@ -14,11 +14,12 @@ from grpc_health.v1 import health_pb2
 
 import zoofleet.v1
 from zoofleet.inference import open_inference_pb2
-from zoofleet.v1 import jobs_pb2, models_pb2, vision_pb2
+from zoofleet.v1 import jobs_pb2, models_pb2, ranges_pb2, vision_pb2
 
 _WEIGHTS: Final = models_pb2.WeightsSpec(model="squeezenet1_1@fuzzed", size_bytes=100_000)
 
 FIRST: Final[dict[str, Message]] = {
+    "RunVideoRange": ranges_pb2.RunVideoRangeRequest(),
     "Classify": vision_pb2.ClassifyRequest(task=vision_pb2.Task(model="squeezenet1_1@random")),
     "Segment": vision_pb2.SegmentRequest(task=vision_pb2.Task(model="lraspp_mobilenet_v3_large@random")),
     "Detect": vision_pb2.DetectRequest(task=vision_pb2.Task(model="ssdlite320_mobilenet_v3_large@random")),

@@ -136,6 +136,12 @@ def test_deleted_rows_are_unobserved_and_a_quiet_camera_counts_zero(tmp_path):
     assert seconds_of(read_counts(tmp_path)) == {"door": 188, "yard": 199}
 
 
+def test_a_manifest_that_fills_a_hole_in_another_is_the_same_camera(tmp_path):
+    for day, manifest in enumerate(("week", "rerun", "week")):
+        store(tmp_path, footage(start=START + timedelta(days=day)), manifest=manifest)
+    assert seconds_of(read_counts(tmp_path)) == {"": 597}
+
+
 def test_manifests_are_cameras_only_if_they_overlap(tmp_path):
     store(tmp_path, footage(), manifest="monday")
     store(tmp_path, footage(start=START + timedelta(days=1)), manifest="tuesday")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import warnings
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -206,16 +205,18 @@ class _Scan:
 
 def _cameras(scan: _Scan) -> list[str]:
     """Return the camera of each series. Manifests that cover the same time cannot be one camera, so they name it."""
-    extents: dict[tuple[str, str], dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
-    for series, number in scan.series.items():
-        if (first := scan.runs["series"].searchsorted(number)) < (end := scan.runs["series"].searchsorted(number + 1)):
-            times = scan.runs["start"][first:end].min(), scan.runs["end"][first:end].max()
-            extents[series.camera, series.model][series.manifest] += times
+    all_series, order = list(scan.series), scan.runs["start"].argsort()
+    latest: dict[tuple[str, str], tuple[int, str]] = {}  # the end of a camera's runs so far, and its manifest
     shared = set()
-    for (camera, _), manifests in extents.items():
-        spans = sorted((min(times), max(times)) for times in manifests.values())
-        if any(start < end - TOLERANCE for (_, end), (start, _) in pairwise(spans)):
-            shared.add(camera)
+    for number, start, end in zip(
+        *(scan.runs[name][order].tolist() for name in ("series", "start", "end")), strict=True
+    ):
+        series = all_series[number]
+        reached, manifest = latest.get((series.camera, series.model), (start, ""))
+        if start < reached - TOLERANCE and manifest != series.manifest:
+            shared.add(series.camera)
+        if end >= reached:
+            latest[series.camera, series.model] = end, series.manifest
     return [
         f"{each.camera} {each.manifest or '(uploaded)'}".lstrip() if each.camera in shared else each.camera
         for each in scan.series

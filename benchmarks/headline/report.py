@@ -15,10 +15,10 @@ COLD, WARM = "Zoofleet cold", "Zoofleet warm, no pictures"
 """What stands for the default precision in the rows that time whole commands."""
 
 RATIOS = {
-    "FAST / script": (FAST, (SCRIPT,)),
-    "FAST / OpenVINO": (FAST, (OPENVINO,)),
     "Default / script": (DEFAULT, (SCRIPT,)),
     "Default / best other": (DEFAULT, (DATALOADER, RAY, DAFT)),
+    "FAST / script": (FAST, (SCRIPT,)),
+    "FAST / OpenVINO": (FAST, (OPENVINO,)),
     "Cold / warm": (COLD, (WARM,)),
     "Cold / script": (COLD, (SCRIPT,)),
     "Cold / best other": (COLD, (DATALOADER, RAY, DAFT)),
@@ -62,19 +62,30 @@ def _ratio(row: Row, name: str, peers: Sequence[str]) -> str:
     return f"{_rate(rounds[name]) / _rate(best):.2f}{spread}"
 
 
-def _table(title: str, rows: Sequence[Row], cell: Callable[[Rounds], str], *, ratios: bool) -> str:
+def _cells(rows: Sequence[Row], name: str, cell: Callable[[Rounds], str]) -> list[str]:
+    return [cell(row["contestants"][name]["rounds"]) if name in row["contestants"] else "" for row in rows]
+
+
+def _ratio_table(title: str, rows: Sequence[Row]) -> str:
+    """Return the ratios and only Zoofleet's own speed, because the manual's page fits six columns."""
+    ratios = {name: [_ratio(row, *ratio) for row in rows] for name, ratio in RATIOS.items()}
+    speeds = {f"{name}, images/s": _cells(rows, name, _speed) for name in (DEFAULT, COLD)}
+    return _table(title, rows, ratios | speeds)
+
+
+def _contestant_table(title: str, rows: Sequence[Row], cell: Callable[[Rounds], str]) -> str:
+    return _table(title, rows, {name: _cells(rows, name, cell) for name in (COLD, WARM, *NAMES)})
+
+
+def _table(title: str, rows: Sequence[Row], figures: Mapping[str, list[str]]) -> str:
     columns = {title: [row["title"] for row in rows]}
-    for name in (COLD, WARM, *NAMES):
-        columns[name] = [cell(row["contestants"][name]["rounds"]) if name in row["contestants"] else "" for row in rows]
-    if ratios:
-        columns |= {name: [_ratio(row, *ratio) for row in rows] for name, ratio in RATIOS.items()}
-    columns = {name: cells for name, cells in columns.items() if any(cells)}
+    columns |= {name: cells for name, cells in figures.items() if any(cells)}
     lines = [list(columns), ["---", *["--:"] * (len(columns) - 1)], *zip(*columns.values(), strict=True)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def tables(rows: Sequence[Row], *, costs: bool) -> str:
-    """Return throughput and its ratios for each machine, the latest first; with `costs` also CPU time and memory."""
+    """Return the ratios for each machine, the latest first; with `costs` also all speeds, CPU times and memory."""
     parts = []
     for machine in dict.fromkeys(row["hardware"] for row in sorted(rows, key=lambda row: row["date"], reverse=True)):
         own = [row for row in rows if row["hardware"] == machine]
@@ -84,9 +95,10 @@ def tables(rows: Sequence[Row], *, costs: bool) -> str:
         parts.append(f"{machine}, commit {commits}. Other processes used {load:.2f} cores.")
         for title, is_cold in (("Warm", False), ("Whole command", True)):
             if chosen := [row for row in own if row["row"].endswith("-cold") == is_cold]:
-                parts.append(_table(f"{title}, images/s", chosen, _speed, ratios=True))
+                parts.append(_ratio_table(title, chosen))
                 if costs:
-                    parts.append(_table("CPU ms per image / peak worker MiB", chosen, _cost, ratios=False))
+                    parts.append(_contestant_table("Images/s", chosen, _speed))
+                    parts.append(_contestant_table("CPU ms per image / peak worker MiB", chosen, _cost))
     return "\n\n".join(parts)
 
 

@@ -453,6 +453,13 @@ class SchedulerConfig(LimitSettings):
         minimum=1,
         panel=_OUTPUTS,
     )
+    table_commit_interval: float = setting(
+        0.0,
+        "Commit the results of images to a Delta table about this often. With 0, commits get rarer as a job grows. "
+        "A temporary cluster sets 10 seconds, because its queue ends with its command.",
+        unit="seconds",
+        minimum=0,
+    )
     output_timeout: float = setting(
         24 * _HOUR,
         "Time to keep retrying an output that cannot be written. The job is retained until then.",

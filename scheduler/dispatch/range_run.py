@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -33,7 +34,7 @@ from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
 from zoofleet.scheduler.manifests.anchors import require_source
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.shard_access import open_shard
-from zoofleet.scheduler.queue.output_state import PART_RESULTS
+from zoofleet.scheduler.queue.output_state import PART_RESULTS, commit_interval
 from zoofleet.scheduler.queue.range_state import RANGE_SECONDS, range_items
 from zoofleet.scheduler.queue.ranges import Commit, Committed
 from zoofleet.scheduler.queue.records import Cause, JobRecord
@@ -125,7 +126,8 @@ class RangeRun(LeasedRange):
         left = max(job.unread, self._range.item_count)
         size = range_items(job.item_count, left, workers, rate)
         is_too_large = self._range.item_count > max(_OVERRUN * size, left / workers)
-        return size, 0.0 if is_too_large else _OVERRUN * size / rate
+        seconds = min(_OVERRUN * size / rate, commit_interval(job.spec, self._config) or math.inf)
+        return size, 0.0 if is_too_large else seconds
 
     async def _on_worker(self, job: JobRecord) -> StreamEnd | None:
         config, output = self._config, job.output

@@ -21,7 +21,7 @@ from zoofleet.scheduler.manifests.inventory import named_items
 from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.names import Inventory, inventory_name
 from zoofleet.scheduler.outputs.sink import PARALLEL_MOVES, PERMANENT, PartEntry, Sink, SinkError
-from zoofleet.scheduler.queue.output_state import Ending, OutputRecord
+from zoofleet.scheduler.queue.output_state import Ending, OutputRecord, commit_interval
 from zoofleet.scheduler.reading.turns import read_within_budget
 from zoofleet.v1 import jobs_pb2
 
@@ -130,7 +130,7 @@ class TableSink(Sink):
         require_deltalake(" on the scheduler")
         from zoofleet.scheduler.outputs.delta.job_table import JobTable
 
-        return JobTable(self._folder, self._job, self._counts)
+        return JobTable(self._folder, self._job, self._counts, commit_interval(self._job.spec, self._config))
 
     async def _in_thread(self, work: Callable[[], _T]) -> _T:
         try:

@@ -22,7 +22,7 @@ from zoofleet.scheduler.outputs.sink import PERMANENT, Sink, SinkError
 from zoofleet.scheduler.outputs.table_sink import TableSink
 from zoofleet.scheduler.outputs.videos import FollowedJobs
 from zoofleet.scheduler.queue.folder_marks import UNSHARED_SECONDS, UnsharedFolderError
-from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress, copy_limits
+from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress, commit_interval, copy_limits
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.store.store import Store
@@ -126,9 +126,10 @@ class OutputWriter:
         except ZoofleetError as error:  # the blob store is away, or has lost some of them
             await self._fail(claim, error)
             return
-        if not part.complete:
+        if not part.complete and not (claim.is_overdue and part.results):
             # Twice as many: what is read in vain is never more than what is written.
-            await self._progress.wait_for(claim, min(2 * len(part.results) + 1, output.rule.results))
+            wanted = min(2 * len(part.results) + 1, output.rule.results)
+            await self._progress.wait_for(claim, wanted, commit_interval(job.spec, self._config))
         elif part.results or (frames is not None and frames.is_waiting) or (sink.needs_part and not output.parts):
             await self._add_part(claim, sink, job, output, part, frames)
         else:

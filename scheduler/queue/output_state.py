@@ -77,6 +77,12 @@ def _has_vectors(tasks: Sequence[vision_pb2.Task]) -> bool:
     return embeds or any(task.HasField("infer") for task in tasks)
 
 
+def commit_interval(spec: jobs_pb2.Job, config: SchedulerConfig) -> float:
+    """Return the seconds after which a job's results are committed, or 0. Only tables can take parts cut by time."""
+    is_table = spec.output.format == jobs_pb2.Output.FORMAT_DELTA
+    return config.table_commit_interval if is_table and not spec.tasks[0].HasField("video") else 0.0
+
+
 def lock_of(spec: jobs_pb2.Job) -> str:
     """Return the name under which a job reserves its output. A job of videos and one of images may share a table."""
     shares = spec.output.format == jobs_pb2.Output.FORMAT_DELTA and spec.tasks[0].HasField("video")
@@ -190,10 +196,12 @@ class Claim:
     Attributes:
         job_id: the job's id, 32 hex digits.
         token: the fencing token. Once another replica has a later one, this one moves nothing on.
+        is_overdue: whether results have waited for the job's `commit_interval`.
     """
 
     job_id: str
     token: bytes
+    is_overdue: bool = False
 
 
 class Progress:
@@ -214,7 +222,7 @@ class Progress:
         """Claim the output that has waited longest, or return None where none has anything to write."""
         while (claimed := await self._store.run("output_claim", self._lock_ms)) is not None:
             if claimed[0]:
-                return Claim(claimed[0].decode(), claimed[1])
+                return Claim(claimed[0].decode(), claimed[1], bool(claimed[2]))
         return None
 
     async def renew(self, claim: Claim) -> bool:
@@ -246,9 +254,9 @@ class Progress:
         fields = (cursor, results, json.dumps(entry), dropped_bytes, *limits)
         return bool(await self._store.run("output_part", claim.job_id, claim.token, *fields))
 
-    async def wait_for(self, claim: Claim, results: int) -> None:
-        """End a claim, and let nobody have the next until so many results are there or the job has finished."""
-        await self._store.run("output_wait", claim.job_id, claim.token, results)
+    async def wait_for(self, claim: Claim, results: int, seconds: float = 0.0) -> None:
+        """End a claim until so many results are there, the job has finished, or a result has waited any `seconds`."""
+        await self._store.run("output_wait", claim.job_id, claim.token, results, round(1000 * seconds))
 
     async def fail(self, claim: Claim, error: ZoofleetError, limit: float = math.inf) -> bool:
         """Note a failure, and end the claim. After `limit` seconds or the timeout, fail the job and return True."""

@@ -33,7 +33,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 of its output: output:rule (where parts end),
                                 output:folder, output:cursor (where the next part
                                 begins), output:parts, output:written (results in
-                                them), output:wanted (results for which it waits),
+                                them), output:wanted (results for which it waits), output:due (when fewer suffice),
                                 output:token (of who writes), output:error (Status),
                                 output:since (of the first failure), output:end,
                                 output:pruned (rows), output:warning (why none),

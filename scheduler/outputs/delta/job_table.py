@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple
 from typing import Any, Final
@@ -63,9 +64,11 @@ class JobTable:
         folder: the table's folder.
         job: the job as it stands.
         counts: counts the commits.
+        interval: the job's `commit_interval`.
     """
 
-    def __init__(self, folder: Folder, job: JobRecord, counts: Counts) -> None:
+    def __init__(self, folder: Folder, job: JobRecord, counts: Counts, interval: float = 0.0) -> None:
+        self._interval = interval
         self._job = job
         self._counts = counts
         self._layout = Layout.of_job(job.spec)
@@ -111,11 +114,18 @@ class JobTable:
         """Take a data file with the job's columns as the next part, and commit unless it `waits` for `finish`."""
         waiting = [*_uncommitted(earlier), file]
         # Commits get rarer as the job grows, which keeps their cost linear. Videos are replaced whole, at the end.
-        if waits or self._layout.of_frames or 4 * len(waiting) <= len(earlier) - len(waiting):
+        is_early = 4 * len(waiting) <= len(earlier) - len(waiting) and not self._is_due(earlier)
+        if waits or self._layout.of_frames or is_early:
             return {"file": astuple(file), "committed": False}
         change = self._commit(self._name(waiting), lambda now, change: self._merge(now, change, waiting))
         # Obsolete files stay until the end, because a restored Redis may still count on them.
-        return {"file": astuple(file), "committed": True, "kept": change.kept_rows, "obsolete": change.obsolete}
+        return {
+            "file": astuple(file),
+            "committed": True,
+            "time": time.time(),
+            "kept": change.kept_rows,
+            "obsolete": change.obsolete,
+        }
 
     def refill(self, number: int, values: Refill) -> None:
         """Give rows their new pass-through values. `number` tells the calls of one job apart."""
@@ -150,6 +160,11 @@ class JobTable:
                     "from other inputs; if it lists the whole table, use --prune-all"
                 )
         return Ending(change.note, pruner.warning if pruner else "", notes)
+
+    def _is_due(self, parts: Sequence[PartEntry]) -> bool:
+        """Return whether half of the interval has passed since the last commit. The next part may take a whole one."""
+        last: float = next((part["time"] for part in reversed(parts) if "time" in part), 0.0)
+        return bool(self._interval) and time.time() - last >= self._interval / 2
 
     def _commit(self, name: str, plan: Callable[[Snapshot, Change], None]) -> Change:
         return self.table.commit(name, plan, self._job.create)

@@ -68,6 +68,7 @@ def temporary_cluster() -> Iterator[str]:
     environment = {name: value for name, value in os.environ.items() if name not in _OF_UP_ALONE} | _NO_DRAINING
     environment["ZOOFLEET_SHARED_DATA_DIR"] = str(shared)
     environment["ZOOFLEET_SHARED_BLOB_URI"] = os.environ.get("ZOOFLEET_BLOB_URI") or str(shared / "blobs")
+    environment.setdefault("ZOOFLEET_TABLE_COMMIT_INTERVAL", "10")
     environment["PYTHONPATH"] = _launcher.import_path()
     with _own_directory(shared / "temporary") as (folder, lock), (folder / _LOG).open("wb") as log:
         ready = folder / "ready"

@@ -3,7 +3,8 @@
 --
 -- ARGV[1]  milliseconds for which the lock lasts without a renewal
 --
--- Returns nothing where no output has anything to write; {job, token}; or {''} where there are more to look at.
+-- Returns nothing where no output has anything to write; {job, token, 1 if a part is overdue}; or
+-- {''} where there are more to look at.
 
 run_when_full()
 -- Outputs that are looked at in one step.
@@ -35,6 +36,10 @@ table.sort(due, function(one, other) return since[one] < since[other] end)
 for _, job in ipairs(due) do
   local rule, committed, written, wanted, staged = unpack(
     redis.call('HMGET', key('job', job), 'output:rule', 'committed', 'output:written', 'output:wanted', 'output:staged'))
+  local overdue = now_ms() >= (tonumber(redis.call('HGET', key('job', job), 'output:due')) or math.huge)
+  if overdue then
+    wanted = 1
+  end
   if not rule then
     redis.call('ZREM', key('outputs'), job) -- deleted by a scheduler that knows no outputs
   elseif is_active(job) and committed - (written or 0) < tonumber(wanted or 1) and not waits_for_output(job)
@@ -45,7 +50,7 @@ for _, job in ipairs(due) do
     local token = whole(now_us())
     redis.call('HSET', key('job', job), 'output:token', token)
     schedule_output(job, now_ms() + tonumber(ARGV[1]))
-    return {job, token}
+    return {job, token, overdue and 1 or 0}
   end
 end
 return #due >= LIMIT and {''} or nil

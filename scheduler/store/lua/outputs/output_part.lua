@@ -18,6 +18,9 @@ if not writes_output(ARGV[1], ARGV[2]) then
 end
 redis.call('RPUSH', name .. ':parts', ARGV[5])
 redis.call('HSET', name, 'output:cursor', ARGV[3], 'output:wanted', ARGV[4])
+if redis.call('HEXISTS', name, 'output:due') == 1 then
+  redis.call('HDEL', name, 'output:due', 'output:wanted') -- the next result starts the next interval
+end
 redis.call('HINCRBY', name, 'output:parts', 1)
 redis.call('HINCRBY', name, 'output:written', ARGV[4])
 if redis.call('HEXISTS', name, 'output:staged') == 1 then

@@ -267,6 +267,9 @@ class JobRecord:
             mode_reason=self.mode_reason,
             estimated_item_count=self.unread and self.item_count + self.unread,
         )
+        if self.spec.manifest_uri and self.output is None:
+            job.mode = jobs_pb2.Job.MODE_ITEMS
+            job.mode_reason = "ranges need an output that the cluster writes, such as --output-uri or a bucket in --out"
         if self.ranges is not None:
             job.warnings[:] = dict.fromkeys((*self.warnings, *self.ranges.warnings))
             job.damaged_shards[:] = self.ranges.damaged

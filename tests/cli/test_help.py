@@ -68,7 +68,7 @@ def test_every_option_of_a_large_command_has_a_panel() -> None:
 def test_the_common_path_comes_first(capsys: pytest.CaptureFixture[str]) -> None:
     text = help_of(capsys)
     assert re.findall(r"│ (\S+) ", text)[0] == "up"
-    assert text.index("zoofleet up") < text.index("│ worker ") < text.index("--tls-ca")
+    assert text.index("zoofleet submit") < text.index("│ worker ") < text.index("--tls-ca")
     assert "cameras" in text and "streams" not in text
     text = help_of(capsys, "submit")
     assert re.findall(r"╭─ (.+?) ─", text)[:4] == ["Arguments", "Options", "Input", "Output"]

@@ -8,7 +8,8 @@ from datetime import UTC, date, datetime
 import pytest
 from tests.support.s3 import s3
 
-from zoofleet import Detect, OutputFormat, Result, errors, read_output
+from zoofleet import Detect, Result, errors, read_output
+from zoofleet._cli.options import Format
 from zoofleet._cli.results import copies
 from zoofleet._outputs.base import Layout
 from zoofleet._outputs.records import record_of
@@ -103,7 +104,7 @@ def test_the_copies_in_an_out_folder_have_the_values(tmp_path):
     record = with_values(2) | {"model": model}
     frame = {"video": "v", "frame": 0, "pts": 0.0, "results": [{k: v for k, v in record.items() if k != "item"}]}
     (tmp_path / "results.jsonl").write_text(lines(record, frame))
-    for form in (OutputFormat.PARQUET, OutputFormat.COCO):
+    for form in (Format.PARQUET, Format.COCO):
         copies.update(tmp_path, form, None, [Detect(model)], "")
     found = read_output(tmp_path / "results.parquet", columns=list(VALUES)).to_pydict()
     assert found == {name: [values[2]] * 2 for name, values in VALUES.items()}

@@ -29,9 +29,9 @@ PANELS: Final = {
 """Panels in the order of the help, with the options that do not name a panel themselves."""
 
 EXAMPLES: Final = {
-    "": "up\nsubmit photos/ -m fasterrcnn_resnet50_fpn\nvideo clip.mp4 -m fasterrcnn_resnet50_fpn --track",
+    "": "submit photos/ -m fasterrcnn_resnet50_fpn\nvideo clip.mp4 -m fasterrcnn_resnet50_fpn --track",
     "up": "up\nup --workers 2 --data-dir /data/zoofleet\nup --http-port 50081",
-    "submit": "submit photos/ -m resnet50 --out out\nsubmit photos/ -m fcos_resnet50_fpn --output-format parquet",
+    "submit": "submit photos/ -m resnet50 --out out\nsubmit photos/ -m fcos_resnet50_fpn --output-format csv",
     "video": "video clip.mp4 -m fcos_resnet50_fpn --line door=0.5,1,0.5,0",
     "evaluate": "evaluate resnet50 imagenet/val --json before.json",
     "compare": "compare before.json after.json",

@@ -81,9 +81,9 @@ def choose(
     if bool(paths) == bool(manifest):
         raise typer.BadParameter("pass either files or --manifest")
     if manifest:
-        if not (
-            is_uri(manifest) or has_magic(manifest) or has_braces(manifest) or Path(manifest).expanduser().exists()
-        ):
+        # An absolute path may exist only on the scheduler's machine.
+        is_relative = not (is_uri(manifest) or manifest.startswith("/"))
+        if is_relative and not (has_magic(manifest) or has_braces(manifest) or Path(manifest).expanduser().exists()):
             raise typer.BadParameter(f"--manifest {manifest!r} does not exist")
         return Selection({}, [], [], [], sampled or (names_videos(manifest) and not are_clips(tasks)))
     _refuse_lists(paths)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import warnings
+from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Literal
@@ -27,6 +28,7 @@ from zoofleet._cli.durations import duration_option
 from zoofleet._cli.listing import AsJson, print_json, print_list
 from zoofleet._cli.options import Address, JobName, deadline_at, local_path, resolve_job
 from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
+from zoofleet._cli.signals import interrupted_by_signals
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
 app = typer.Typer(no_args_is_help=True, help="List, watch, collect, pause, change, cancel and delete jobs.")
@@ -115,7 +117,7 @@ def results(
     With --out, the exit code is 1 if any item failed.
     """
     from zoofleet._cli.results.collect import collect
-    from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
+    from zoofleet._cli.results.output import ResultWriter
     from zoofleet._outputs.json_lines import json_line
     from zoofleet._outputs.records import frame_record, record_of
 
@@ -130,7 +132,7 @@ def results(
             return
         pictures = _local_picture if annotate or annotate_limit is not None else None
         writer = ResultWriter(out, pictures, merges=job.is_second_run, picture_limit=annotate_limit)
-        with interruptible(name), closed_on_sigterm(writer):
+        with interrupted_by_signals(), interruptible(name), closing(writer):
             is_whole = collect(client, job, writer, follow=follow)
     raise typer.Exit(0 if is_whole else 1)
 

@@ -10,6 +10,7 @@ import os
 import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from enum import Enum
 from glob import has_magic
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeAlias
@@ -37,6 +38,16 @@ Address: TypeAlias = Annotated[
         is_eager=True,  # parsed before `JobName`, which needs it
     ),
 ]
+
+
+class Format(Enum):
+    """The values of `--output-format`: the members of `OutputFormat`, and CSV, which only the command writes."""
+
+    JSONL = "jsonl"
+    CSV = "csv"
+    PARQUET = "parquet"
+    COCO = "coco"
+    DELTA = "delta"
 
 
 def complete_model(incomplete: str) -> list[str]:

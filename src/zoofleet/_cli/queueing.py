@@ -53,11 +53,11 @@ class Run:
     manifest: Path | None = None
 
 
-def queue_jobs(client: Client, submission: Submission) -> list[Run]:
-    """Queue all jobs of a submission, or none."""
+def queue_jobs(client: Client, submission: Submission, video_run: Run | None = None) -> list[Run]:
+    """Queue all jobs of a submission, or none. `video_run` is the job of its videos, if that exists already."""
     runs: list[Run] = []
     try:
-        for run in _queue_by_route(client, submission):
+        for run in _queue_by_route(client, submission, video_run):
             runs.append(run)  # noqa: PERF402 - a later one may fail
     except BaseException:
         for run in runs:
@@ -67,23 +67,24 @@ def queue_jobs(client: Client, submission: Submission) -> list[Run]:
     return [replace(runs[0], unsent=[*submission.files.failures, *runs[0].unsent]), *runs[1:]]
 
 
-def _queue_by_route(client: Client, submission: Submission) -> Iterator[Run]:
+def _queue_by_route(client: Client, submission: Submission, video_run: Run | None) -> Iterator[Run]:
     """Choose the route of each job, and queue it. Local items and videos run as separate jobs."""
     if submission.manifest is not None:
         yield _queue_manifest(client, submission, submission.manifest)
     if submission.files.items:
         limit = _DETACHED_UPLOAD_BYTES if submission.detach else _UPLOAD_BYTES
-        in_place = not WINDOWS and is_larger(submission.files.items, limit) and _reads_local_files(client)
+        in_place = not WINDOWS and is_larger(submission.files.items, limit) and reads_local_files(client)
         run = (
             _queue_in_place(client, submission.files.items, submission.tasks, submission.options) if in_place else None
         )
         yield run or _upload(client, submission)
     if submission.files.videos:
         options = _video_options(submission)
-        yield _queue_recording(client, submission, options) or _upload_videos(client, submission, options)
+        yield video_run or _queue_recording(client, submission, options) or _upload_videos(client, submission, options)
 
 
-def _reads_local_files(client: Client) -> bool:
+def reads_local_files(client: Client) -> bool:
+    """Return whether the cluster says that it can read this machine's files."""
     try:
         return client.get_upload_limits().reads_local_files
     except (UnimplementedError, OSError):
@@ -104,7 +105,7 @@ def _queue_recording(client: Client, submission: Submission, options: JobOptions
     recording, output = submission.video_tasks[0].recording, options["output"]
     if recording is None or not recording.joined or output is None or output.format is OutputFormat.COCO:
         return None
-    if WINDOWS or not _reads_local_files(client):
+    if WINDOWS or not reads_local_files(client):
         return None
     paths = item_ids(map(Path, submission.files.videos), room=SEGMENT_ID_BYTES)
     names = sorted(paths, key=lambda name: order_of(name, recording.layout))

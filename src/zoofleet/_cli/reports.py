@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import threading
 import time
 from collections import deque
@@ -156,17 +157,40 @@ class JobMonitor:
 @contextmanager
 def cancelled_on_interrupt(client: Client, jobs: Sequence[Job]) -> Iterator[None]:
     """Exit with code 130 on Ctrl-C, once the jobs of a temporary cluster have written the results that they have."""
+    outputs = [job.name for job in jobs if job.output is not None]
     try:
         yield
     except KeyboardInterrupt:
-        stderr().print("\n[yellow]Stopped; the results are incomplete.[/]")
-        for job in (each for each in jobs if each.output is not None):
-            stderr().print("Writing the finished results. Press Ctrl-C again to discard them.")
-            client.cancel_job(job.name)
-            if (output := wait_for_output(client, job.name).output) is not None and output.error is not None:
-                stderr().print(f"They were not written: {escape(str(output.error))}", soft_wrap=True)
-        stderr().print("To continue, rerun with --skip-done, or with the same Delta table.")
+        try:
+            stderr().print("\n[yellow]Stopped; the results are incomplete.[/]")
+            if outputs:
+                stderr().print("Writing the finished results. Press Ctrl-C again to discard them.")
+        finally:  # a closed terminal also closes the pipes of its commands
+            _write_finished(client.address, outputs)
+        if parts := [each.uri for job in jobs if (each := job.output) and each.format.name != "DELTA"]:
+            advice = f"rerun with another output folder and --skip-done {shlex.quote(path_of(parts[0]))}"
+        else:
+            advice = "run the same command again"
+        stderr().print(f"To continue, {escape(advice)}.", soft_wrap=True)
         raise typer.Exit(130) from None
+    except BaseException:
+        _write_finished(client.address, outputs)
+        raise
+
+
+def _write_finished(address: str, names: Sequence[str]) -> None:
+    """Cancel jobs, and wait for their outputs."""
+    from zoofleet import Client
+
+    # Without retries: a batch system may have stopped the cluster too.
+    with Client(address, retry_timeout=0) as client:
+        for name in names:
+            try:
+                client.cancel_job(name)
+                if (output := wait_for_output(client, name).output) is not None and output.error is not None:
+                    raise output.error
+            except ZoofleetError as error:
+                stderr().print(f"They were not written: {escape(str(error))}", soft_wrap=True)
 
 
 @contextmanager

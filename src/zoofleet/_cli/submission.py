@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from datetime import datetime
+from pathlib import Path
 from typing import TypedDict
 
 from zoofleet import Manifest, Output, Task, VideoTask
 from zoofleet._cli.inputs import Selection
 from zoofleet._cli.results.destination import Destination
+from zoofleet._cli.results.output import ResultWriter
 
 
 class JobOptions(TypedDict):
@@ -48,3 +50,25 @@ class Submission:
     annotates_videos: bool
     annotate_limit: int | None
     detach: bool
+
+    @property
+    def is_one_recording(self) -> bool:
+        """Whether tracks and counts continue across the videos."""
+        recording = self.video_tasks[0].recording
+        return recording is not None and recording.joined
+
+    def open_writer(self, *, resumes: bool) -> ResultWriter:
+        """Lock the destination's folder, and return its writer."""
+        items = self.files.items
+
+        def image_of(item_id: str) -> Path | None:
+            return Path(items[item_id][0]) if item_id in items else None
+
+        return ResultWriter(
+            self.destination.folder,
+            image_of if self.annotates_images else None,
+            items,
+            merges=self.merges,
+            resumes=resumes,
+            picture_limit=self.annotate_limit,
+        )

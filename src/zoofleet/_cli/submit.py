@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,6 +13,7 @@ from zoofleet._cli.console import escape, stderr, stdout, warn
 from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import (
     Address,
+    Format,
     Models,
     Pool,
     deadline_at,
@@ -21,19 +21,11 @@ from zoofleet._cli.options import (
     warn_unused,
 )
 from zoofleet._cli.results.video_jobs import recording_of
-from zoofleet._cli.tasks import given_of, in_videos, takes_task_options, tasks_of
+from zoofleet._cli.signals import interrupted_by_signals
+from zoofleet._cli.tasks import given_of, in_videos, print_threshold, takes_task_options, tasks_of
 from zoofleet._portable import path_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
-
-
-class _OutputFormat(Enum):
-    """The members of `OutputFormat` by name."""
-
-    JSONL = "jsonl"
-    PARQUET = "parquet"
-    COCO = "coco"
-    DELTA = "delta"
 
 
 @takes_task_options((*TASK_OPTIONS, *VIDEO_OPTIONS))
@@ -114,12 +106,13 @@ def submit(
         ),
     ] = None,
     output_format: Annotated[
-        _OutputFormat,
+        Format,
         typer.Option(
-            help="In a folder, parquet and coco are written beside results.jsonl. coco needs a single detection "
-            "model. delta is a Delta Lake table that each run updates with what is new, changed or failed."
+            help="In a folder, csv, parquet and coco are written beside results.jsonl. csv has a row per class or "
+            "object, and needs a local folder. coco needs a single detection model. delta is a Delta Lake table that "
+            "each run updates with what is new, changed or failed."
         ),
-    ] = _OutputFormat.JSONL,
+    ] = Format.JSONL,
     prune: Annotated[
         bool, typer.Option("--prune", help="With --output-format delta, remove the rows of items that are gone.")
     ] = False,
@@ -188,7 +181,7 @@ def submit(
     address: Address = DEFAULT_ADDRESS,
     **options: Any,
 ) -> None:
-    """Run models on files as a durable job, and write the results to a folder.
+    """Run models on files, and write the results to a folder.
 
     The folder gets results.jsonl (one result per line, masks as COCO RLE),
     label maps, flows and annotated images. Every file is either processed or
@@ -207,7 +200,8 @@ def submit(
 
     Without --address or a running cluster, the command starts one for itself.
     The exit code is 1 if any item failed or the job ended early, and 130 after
-    Ctrl-C, which leaves the job running on any other cluster.
+    Ctrl-C, which leaves the job running on any other cluster. To resume an
+    interrupted run into a local folder or a Delta table, repeat the command.
     """
     from zoofleet import Manifest
     from zoofleet._cli.delta_output import with_prune_scope
@@ -223,6 +217,7 @@ def submit(
         raise typer.BadParameter("--prune-all needs --manifest")
     if not manifest and (columns or image_column or member_suffix):
         raise typer.BadParameter("--column, --image-column and --member-suffix need --manifest")
+    context.with_resource(interrupted_by_signals())  # before a temporary cluster, so that it outlasts that
     destination = Destination.of(context)
     folder = destination.folder
     recording = recording_of(start_time, since, until, time_zone, layout, joined=one_recording)
@@ -250,9 +245,9 @@ def submit(
     draws = (by_default if annotate is None else annotate) and not are_clips(tasks)
     done: list[str | AnnotatedOutput] = [*(skip_done or ())]
     if destination.is_written_here:
-        if not draws or manifest:
+        if not draws:
             warn_unused(context, "when no images are annotated", "annotate_limit")
-        elif annotate and annotate_limit is None and merges:
+        elif annotate and annotate_limit is None and merges and not manifest:
             done.append(AnnotatedOutput(folder))
 
     submission = Submission(
@@ -277,6 +272,7 @@ def submit(
         detach=detach,
     )
     with connect(reach(context), pool=pool) as client:
+        print_threshold(tasks)
         succeeded = run_submission(client, submission, is_temporary=is_temporary(context))
     for line in found.skipped:
         (stderr() if detach else stdout()).print(escape(line), soft_wrap=True)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
 import typer
 
-from zoofleet._cli.console import warn
+from zoofleet._cli.console import stderr, warn
 from zoofleet._cli.options import complete_model
 from zoofleet._cli.settings import with_options
 from zoofleet._kinds import KINDS
@@ -72,6 +72,18 @@ def tasks_of(models: Sequence[str], values: Mapping[str, Any]) -> list[Task]:
     if "mask_encoding" in given and not any(ModelName.parse(model).builder.startswith("maskrcnn") for model in models):
         warn("--mask-encoding has no effect: none of the models returns instance masks")
     return tasks
+
+
+def print_threshold(tasks: Sequence[Task]) -> None:
+    """Print the score below which detectors drop objects, if there is a detector."""
+    from zoofleet import Detect
+    from zoofleet._wire.kinds import resolve
+
+    task = next((each for each in tasks if isinstance(each, Detect)), None)
+    if task is not None:
+        threshold = resolve(task.to_proto())[0].detect.score_threshold
+        hint = " (change it with --score-threshold; Ultralytics uses 0.25)" if task.score_threshold is None else ""
+        stderr().print(f"[dim]Score threshold: {threshold:g}{hint}[/]", soft_wrap=True)
 
 
 def in_videos(tasks: Sequence[Task], values: Mapping[str, Any]) -> list[VideoTask]:

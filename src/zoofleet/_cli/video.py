@@ -23,7 +23,7 @@ from zoofleet._cli.options import (
     warn_unused,
 )
 from zoofleet._cli.results.annotated_video import AnnotatedVideo
-from zoofleet._cli.tasks import in_videos, regions_of, takes_task_options, tasks_of
+from zoofleet._cli.tasks import in_videos, print_threshold, regions_of, takes_task_options, tasks_of
 from zoofleet._cli.weights import resolved
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
@@ -79,6 +79,7 @@ def video(
     the host, path and a hash are used instead.
     """
     from zoofleet import EstimateFlow, Segment
+    from zoofleet._cli.results.answers import Answers
     from zoofleet._cli.results.video_results import FrameFiles, open_results
     from zoofleet._outputs.records import frame_record
 
@@ -106,14 +107,18 @@ def video(
                 closing(AnnotatedVideo(file, picture, models, regions_of(tasks), tasks[0].video_stream))
             )
         client = stack.enter_context(connect(reach(context), pool=pool))
+        print_threshold([each.task for each in tasks])
         bar = Bar(stack.enter_context(progress()), "Analyzed", None, "s of video")
         duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)
-        reached, totals = 0.0, Totals()
+        reached, totals, answers = 0.0, Totals(), Answers()
         for count, frame in enumerate(analysis):
             if not count and analysis.info and analysis.info.warning:
                 warn(analysis.info.warning)
-            records.write(record_of(frame) | ({"source": names.source} if names.source else {}))
+            record = record_of(frame)
+            records.write(record | ({"source": names.source} if names.source else {}))
+            for result in record["results"]:
+                answers.add(result)
             if panels is not None:
                 panels.add(frame)
             totals.add(frame)
@@ -127,6 +132,7 @@ def video(
         written = f"{records.path}, {picture}" if panels else records.path
         stdout().print(escape(f"{names.short}: {frames}{dropped} → {written}"), soft_wrap=True)
     totals.print()
+    answers.print()
 
 
 def _opened(source: str) -> tuple[VideoSource, SourceNames]:

@@ -185,7 +185,7 @@ class Job(message.Message):
     because the other fields determine it.
     """
     mode: Job.Mode.ValueType
-    """Output only. The scheduler chooses it for a manifest job with an output, before the first item."""
+    """Output only. The scheduler chooses it for a manifest job, before the first item."""
     mode_reason: builtins.str
     """Output only. Why the job has this mode."""
     estimated_item_count: builtins.int

@@ -155,8 +155,10 @@ def test_a_video_is_replaced_as_a_whole(tmp_path):
 _TERMINATED = """
 import json, signal, sys
 from pathlib import Path
-from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
-with closed_on_sigterm(ResultWriter(Path(sys.argv[1]), None, merges=True)) as writer:
+from zoofleet._cli.results.output import ResultWriter
+from zoofleet._cli.signals import interrupted_by_signals
+from contextlib import closing
+with interrupted_by_signals(), closing(ResultWriter(Path(sys.argv[1]), None, merges=True)) as writer:
     writer.file.begin()
     writer.file.write(json.loads(sys.argv[2]))
     signal.raise_signal(signal.SIGTERM)

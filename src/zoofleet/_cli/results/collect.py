@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Sequence
-from contextlib import closing
-from typing import TYPE_CHECKING
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Final
 
 from zoofleet._catalog import ModelName
 from zoofleet._cli.console import Bar, counted, escape, expected_results, job_state, progress, stdout
@@ -23,6 +23,7 @@ from zoofleet._cli.reports import (
 )
 from zoofleet._cli.results.video_jobs import AnnotatedVideos
 from zoofleet._client.client import result_batches
+from zoofleet._outputs.json_lines import entries_of
 from zoofleet._portable import WINDOWS
 from zoofleet._wire.sources import uri_name
 from zoofleet._wire.status import from_status
@@ -31,6 +32,9 @@ if TYPE_CHECKING:
     from zoofleet import Client, Job, Videos, VideoTask
     from zoofleet._cli.results.output import ResultWriter
     from zoofleet._outputs.updates.merged_results import FolderResults
+
+_SLOW_SECONDS: Final = 1.0
+"""Results that took this long are written at once, so that a kill before the next ones does not lose them."""
 
 Failures = Sequence[tuple[str, str]]
 """The id and the error of each item that failed."""
@@ -80,6 +84,23 @@ def collect(
     return is_good
 
 
+def collect_missing(client: Client, job: Job, writer: ResultWriter) -> None:
+    """Write the successes of a finished job of items that the folder does not have yet."""
+    stored: set[int] = set()
+    with writer.file.path.open("rb") as file:
+        for line in file:
+            with suppress(ValueError):
+                stored.update(hash((each.name, each.version, each.digest)) for each in entries_of(line))
+            if writer.is_resumed and b'"annotated":' in line:
+                writer.count_drawn(1)
+    _start(client, job, writer)
+    for results in result_batches(client, job.name, follow=False):
+        for result in results:
+            key = hash((result.item_id, result.source.version, result.task_digest))
+            if key not in stored and not result.HasField("error"):
+                writer.write(result)
+
+
 class _Reader:
     """Passes a job's results to a writer, and shows the progress. The arguments are those of `collect`.
 
@@ -94,7 +115,7 @@ class _Reader:
         self._writer = writer
         self._follow = follow
         self._started = time.monotonic()
-        self._manifest = _start(client, job, writer.file)
+        self._manifest = _start(client, job, writer)
         self._count = 0
         self._is_written = True
 
@@ -103,8 +124,10 @@ class _Reader:
         job, writer = self._job, self._writer
         with progress() as bars, JobMonitor(self._client, job) as monitor:
             bar = Bar(bars, "Results", expected_results(job) or None, "results")
+            flushed = time.monotonic()
             for results in result_batches(self._client, job.name, follow=self._follow):
                 monitor.note_results()
+                is_slow = time.monotonic() - flushed > _SLOW_SECONDS
                 writer.expect(monitor.job.result_count, sum(job.skipped.values()))
                 for result in results:
                     self._count += 1
@@ -112,7 +135,8 @@ class _Reader:
                         self._add_failure(result.item_id, from_status(result.error))
                     if self._is_written:
                         writer.write(result, self._manifest)
-                writer.flush(wait=False)
+                writer.flush(wait=is_slow)
+                flushed = time.monotonic()
                 bar.show(self._count, total=max(self._count, expected_results(monitor.job)), errors=len(self.failures))
         writer.flush()
         seconds = time.monotonic() - self._started
@@ -154,10 +178,12 @@ class _Reader:
             self._is_written = not _is_failed_start(self._client, self._job, self._writer.file)
 
 
-def _start(client: Client, job: Job, file: FolderResults) -> str:
+def _start(client: Client, job: Job, writer: ResultWriter) -> str:
     """Tell the file that a job's results follow. Return the name of the job's manifest; empty if it has none."""
+    file = writer.file
     file.set_complete(is_complete=False)
-    file.expect_job(job.name, round(job.create_time.timestamp() * 1000) if job.create_time else 0)
+    if file.merges and not writer.is_resumed:  # only the results of different runs compete
+        file.expect_job(job.name, round(job.create_time.timestamp() * 1000) if job.create_time else 0)
     if file.merges and any(ModelName.parse(str(task.model)).is_custom for task in job.tasks):
         named = {each.model: each.pinned_model for each in client.list_weights(tenant=job.tenant)}
         file.expect_weights(named)

@@ -11,14 +11,14 @@ import typer
 
 from zoofleet import Client, Output, OutputFormat, Task
 from zoofleet._cli.console import warn
-from zoofleet._cli.options import is_uri, to_uri, warn_unused
+from zoofleet._cli.options import Format, is_uri, to_uri, warn_unused
 from zoofleet._cli.results import copies
 from zoofleet._outputs.delta.log_copy import LOG
 from zoofleet._portable import path_of
 from zoofleet._wire.credentials import is_loopback
 from zoofleet.errors import FailedPreconditionError
 
-_FILE_SUFFIXES: Final = {".parquet": "parquet", ".jsonl": "jsonl", ".json": "coco", ".csv": "", ".delta": "delta"}
+_FILE_SUFFIXES: Final = {".parquet": "parquet", ".jsonl": "jsonl", ".json": "coco", ".csv": "csv", ".delta": "delta"}
 _REMOTE_TABLE: Final = (
     "the scheduler writes Delta tables, and it runs on another machine; pass a bucket as --out, such as "
     "s3://bucket/table, or a folder of that machine as --output-uri"
@@ -43,7 +43,7 @@ class Destination:
     folder: Path
     output: Output | None = None
     is_written_here: bool = False
-    copy: OutputFormat | None = None
+    copy: Format | None = None
     is_local_table: bool = False
 
     @classmethod
@@ -55,12 +55,17 @@ class Destination:
         """
         given = context.params
         out, uri, detach = given["out"], given["output_uri"], given["detach"]
-        form = OutputFormat[str(getattr(given["output_format"], "value", given["output_format"])).upper()]
-        prune, is_table = given["prune"] or given["prune_all"], form is OutputFormat.DELTA
+        form = Format(given["output_format"])
+        prune, is_table = given["prune"] or given["prune_all"], form is Format.DELTA
         if prune and not is_table:
             raise typer.BadParameter("--prune needs --output-format delta")
         is_folder = not is_uri(out) or out.startswith("file://")
         folder = Path(path_of(out)) if is_folder else Path("out")
+        if form is Format.CSV and (uri or detach or not is_folder):
+            raise typer.BadParameter(
+                "--output-format csv needs a local --out folder, without --output-uri or --detach; the cluster itself "
+                "writes jsonl, parquet, coco or delta"
+            )
         if not uri:
             _warn_if_named_like_a_file(out, form)
         drawing = ["annotate_limit", "annotate"] if given["annotate"] else ["annotate_limit"]
@@ -73,7 +78,7 @@ class Destination:
                 warn_unused(context, "with --output-uri", "out", *drawing)
             else:
                 warn_unused(context, "when the scheduler writes the results", *drawing)
-            output = Output(to_uri(uri or out), form, prune=prune, prune_all=given["prune_all"])
+            output = Output(to_uri(uri or out), OutputFormat[form.name], prune=prune, prune_all=given["prune_all"])
             return cls(folder, output, is_local_table=is_local_table)
         if detach:
             remedy = "pass a URI as --out, or use --output-uri"
@@ -82,7 +87,7 @@ class Destination:
             return cls(folder)
         if (folder / LOG).is_dir():
             warn(f"{folder} has a Delta table, which this run does not update; add --output-format delta")
-        return cls(folder, is_written_here=True, copy=None if form is OutputFormat.JSONL else form)
+        return cls(folder, is_written_here=True, copy=None if form is Format.JSONL else form)
 
     @property
     def is_table(self) -> bool:
@@ -101,8 +106,8 @@ class Destination:
             raise FailedPreconditionError(f"there is no table in {self.folder} on this machine: {_REMOTE_TABLE}")
 
 
-def _warn_if_named_like_a_file(out: str, form: OutputFormat) -> None:
+def _warn_if_named_like_a_file(out: str, form: Format) -> None:
     meant = _FILE_SUFFIXES.get(Path(out).suffix.lower())
-    if meant is not None and not (meant == "delta" and form is OutputFormat.DELTA):
-        advice = f"add --output-format {meant}" if meant and meant != form.name.lower() else "see --output-format"
+    if meant is not None and not (meant == "delta" and form is Format.DELTA):
+        advice = f"add --output-format {meant}" if meant != form.name.lower() else "see --output-format"
         warn(f"--out {out} is a folder, and its name does not choose the format ({form.name.lower()}); {advice}")

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import math
-import signal
-import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from zoofleet._cli.console import notice, stderr
+from zoofleet._cli.console import counted, notice, stderr
 from zoofleet._cli.results.renderer import Renderer
 from zoofleet._outputs.folder_rows import Lines, Row, located, name_in_record, render_frame
 from zoofleet._outputs.records import attachment_name, harmless_name
+from zoofleet._outputs.updates.identity import without_columns
 from zoofleet._outputs.updates.merged_results import FolderResults
+from zoofleet._portable import path_of
 from zoofleet._values.video import FrameResults
-from zoofleet._wire.sources import LocalSources
+from zoofleet._wire.sources import LocalSources, file_version
 from zoofleet.v1 import vision_pb2
 
 
@@ -27,13 +27,15 @@ class ResultWriter:
 
     Args:
         folder: the folder, which is created if it is missing.
-        picture_of: returns the path of an item's image, or None if there is none to annotate. None to annotate nothing.
+        picture_of: returns the path of an item's image, or None to use its source. None to annotate nothing.
         files: the files of each item by its id, if the ids are their paths. The record of a pair names both.
         merges: keep the earlier results, and their files, that no new one replaces.
+        resumes: keep them too, as results of this same run.
         picture_limit: the maximum number of results to annotate. None for all.
 
     Attributes:
         file: `results.jsonl`.
+        is_resumed: whether the earlier results are kept only because of `resumes`.
         picture_count: number of annotated images written.
         undrawn_count: number of results that were not annotated because of the limit.
     """
@@ -45,12 +47,14 @@ class ResultWriter:
         files: Mapping[str, Sequence[str]] | None = None,
         *,
         merges: bool = False,
+        resumes: bool = False,
         picture_limit: int | None = None,
     ) -> None:
         self._pictures_left = math.inf if picture_limit is None else picture_limit
         self._picture_of = picture_of
         self._files = files or {}
-        self.file = FolderResults(folder, merges=merges, notify=notice)
+        self.file = FolderResults(folder, merges=merges or resumes, notify=notice)
+        self.is_resumed = resumes and not merges
         self.picture_count = 0
         self.undrawn_count = 0
         self._renderer = Renderer(self._write_lines)
@@ -61,6 +65,10 @@ class ResultWriter:
         """Note the job's known results and skipped files, so that a large job uses all cores from its start."""
         count = max(count, len(self._files) - skipped)
         self._renderer.expected_count = int(min(count, self._pictures_left))
+
+    def count_drawn(self, count: int) -> None:
+        """Count annotated images that an interrupted run has written against the limit."""
+        self._pictures_left = max(self._pictures_left - count, 0)
 
     def write(self, result: vision_pb2.Result, manifest: str = "") -> None:
         """Write one result, with the files and the annotated image that belong to it.
@@ -73,7 +81,7 @@ class ResultWriter:
         item_id, field = result.item_id, result.WhichOneof("outcome")
         row = Row(result.SerializeToString(), self._files.get(item_id, ()), manifest)
         attachment = attachment_name(field)
-        picture = None if field == "error" else self._next_picture(item_id)
+        picture = None if field == "error" else self._next_picture(result)
         if attachment or picture:
             patterns = ([attachment[1]] if attachment else []) + (["annotated/NAME.jpg"] if picture else [])
             paths = self.file.new_files(item_id, result.model, *patterns)
@@ -114,9 +122,11 @@ class ResultWriter:
             record["annotated"] = name_in_record(annotated)
         self.file.write(record)
 
-    def _next_picture(self, item_id: str) -> Path | None:
+    def _next_picture(self, result: vision_pb2.Result) -> Path | None:
         """Return the image to draw a result on, and count it against the limit."""
-        picture = self._picture_of(item_id) if self._picture_of is not None else None
+        if self._picture_of is None:
+            return None
+        picture = self._picture_of(result.item_id) or _source_image(result)
         if picture is None:
             return None
         if not self._pictures_left:
@@ -139,28 +149,16 @@ class ResultWriter:
             self._renderer.close()
         if self.file.warning:
             stderr().print(f"[yellow]warning:[/] {self.file.warning}", soft_wrap=True)
+        if self.file.replaced_count and not self.is_resumed:
+            stderr().print(f"Replaced {counted(self.file.replaced_count, 'earlier result')}.")
 
 
-@contextmanager
-def closed_on_sigterm(writer: ResultWriter) -> Iterator[ResultWriter]:
-    """Close a writer after the block. SIGTERM ends the block, and ends the process only once the results are merged."""
-    is_terminated = False
-
-    def terminate(*_: object) -> None:
-        nonlocal is_terminated
-        is_terminated = True
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        raise SystemExit(128 + signal.SIGTERM)
-
-    handles = threading.current_thread() is threading.main_thread()
-    handles = handles and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
-    if handles:
-        signal.signal(signal.SIGTERM, terminate)
-    try:
-        with closing(writer):
-            yield writer
-    finally:
-        if handles:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        if is_terminated:
-            signal.raise_signal(signal.SIGTERM)
+def _source_image(result: vision_pb2.Result) -> Path | None:
+    """Return the first file that an item was read from, if this machine has the same version of it."""
+    uri = (result.source.name or result.item_id).partition(" ")[0]
+    version = without_columns(result.source.version).partition(" ")[0]
+    if uri.startswith("file:///"):
+        with suppress(OSError, ValueError):
+            if file_version((path := Path(path_of(uri))).stat()) == version:
+                return path
+    return None

@@ -13,8 +13,8 @@ import re
 import shutil
 import unicodedata
 import zlib
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -22,9 +22,11 @@ from zoofleet._media.discovery import RESULT_FOLDERS
 from zoofleet._outputs.json_lines import entries_of, json_line
 from zoofleet._outputs.records import harmless_name
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
-from zoofleet._outputs.updates.merging import Run, merge
+from zoofleet._outputs.updates.identity import Entry
+from zoofleet._outputs.updates.merging import Run, copy_finished, merge
 from zoofleet._outputs.updates.precedence import kept_notice
 from zoofleet._outputs.updates.result_file import ResultFile, naming
+from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._portable import legal_name
 
 _JOURNAL: Final = f".{RESULTS_FILE}.journal"
@@ -46,6 +48,9 @@ class FolderResults(ResultFile):
         merges: keep the earlier results that no new one replaces.
         notify: as for `ResultFile`.
 
+    Attributes:
+        unfinished: the marker that the first record leaves in the folder. None if this run cannot be resumed.
+
     Raises:
         FailedPreconditionError: another run is writing the file.
     """
@@ -54,6 +59,7 @@ class FolderResults(ResultFile):
         super().__init__(folder / RESULTS_FILE, notify=notify)
         self._folder = folder
         self.merges = merges
+        self.unfinished: Unfinished | None = None
         self._run = Run(0)
         self._job = ""
         self._journal: BinaryIO | None = None
@@ -77,6 +83,19 @@ class FolderResults(ResultFile):
         """After `close`, how many results the merge has dropped; empty for none."""
         return kept_notice(self._run.kept_count, self._job) if self._run.kept_count else ""
 
+    @property
+    def replaced_count(self) -> int:
+        """After `close`, how many earlier results were replaced. A merge counts a video once per model."""
+        return self._run.replaced_count
+
+    def keep_finished(self, is_wanted: Callable[[Entry], bool]) -> tuple[int, int]:
+        """Remove all lines that `copy_finished` does not copy, and return its counts. Call this before any record."""
+        self._complete_last_line()
+        with self._rewriting() as (file, target):
+            counts = copy_finished(file, target, is_wanted, lambda name: (self._folder / name).exists())
+        self.replace_with(self._folder / _MERGED)
+        return counts
+
     def begin(self) -> None:
         """Start the journal, and replace the earlier results unless they are merged."""
         if self._has_begun:
@@ -84,7 +103,14 @@ class FolderResults(ResultFile):
         if self.merges:
             self._has_begun = True
         else:
+            if self.has_earlier:
+                with self.path.open("rb", _BUFFER_BYTES) as file:
+                    self._run.replaced_count = sum(1 for _ in file)
             super().begin()
+        if self.unfinished is None:
+            Unfinished.remove(self._folder)
+        else:
+            self.unfinished.write(self._folder)
         self._run.offset = self._complete_last_line()
         self._journal = (self._folder / _JOURNAL).open("wb", buffering=0)
         self._log({"offset": self._run.offset, "check": self._check(self._run.offset)})
@@ -189,7 +215,9 @@ class FolderResults(ResultFile):
             self._commit(Run(logged["offset"], files, logged.get("weights", {}), time=logged.get("time", 0)))
         path.unlink()
 
-    def _commit(self, run: Run) -> None:
+    @contextmanager
+    def _rewriting(self) -> Iterator[tuple[BinaryIO, BinaryIO]]:
+        """Yield the results for reading, and the file for their next version."""
         merged = self._folder / _MERGED
         try:
             with (
@@ -197,13 +225,17 @@ class FolderResults(ResultFile):
                 self.path.open("rb", _BUFFER_BYTES) as file,
                 merged.open("wb", _BUFFER_BYTES) as target,
             ):
-                renames, stale = merge(file, target, run)
+                yield file, target
                 target.flush()
                 os.fsync(target.fileno())
             shutil.copymode(self.path, merged)
         except BaseException:
             merged.unlink(missing_ok=True)
             raise
+
+    def _commit(self, run: Run) -> None:
+        with self._rewriting() as (file, target):
+            renames, stale = merge(file, target, run)
         # Once this line is complete, the merge counts as done: whoever finds it repeats the remaining steps.
         with naming(self._folder / _JOURNAL), (self._folder / _JOURNAL).open("ab") as journal:
             journal.write(b"\n" + json_line({"renames": renames, "stale": stale}).encode())

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import compress
 from typing import BinaryIO, Final
 
 from zoofleet._media.discovery import RESULT_FOLDERS
@@ -34,6 +35,7 @@ class Run:
         manifest: the manifest of that job, if it is complete.
         time: when that job was created, in milliseconds. The merge adds it to its records as `_job_time`.
         kept_count: set by the merge: the stored results that stayed although the run has others.
+        replaced_count: set by the merge: the stored results that were replaced. A video counts once per model.
     """
 
     offset: int
@@ -43,6 +45,7 @@ class Run:
     manifest: str = ""
     time: int = 0
     kept_count: int = 0
+    replaced_count: int = 0
 
 
 def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], list[str]]:
@@ -82,10 +85,15 @@ def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], l
 
     used: set[str] = set()
     stale = set(run.files)
+    replaced_videos: set[Entry] = set()
     for line, entries in _Section(file, 0, run.offset).lines():
         gone = [is_replaced(entry, line) for entry in entries]
         if True in gone:
             record = _record(line)
+            if record.get("video"):
+                replaced_videos.update(compress(entries, gone))
+            else:
+                run.replaced_count += 1
             hints = hints_in(record)
             if keys := [
                 key for key in record if key not in RESERVED_KEYS and (record[key] is not None or key in hints)
@@ -103,6 +111,7 @@ def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], l
                     known.add(entry)
         used.update(_files(line))
         target.write(line)
+    run.replaced_count += len(replaced_videos)
 
     renames: dict[str, str] = {}
     dropped = {entry for entry in unfinished if known.replaces(entry)}
@@ -129,6 +138,32 @@ def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], l
             used.update((name, renames.get(name, name)))
         target.write(line)
     return renames, sorted(stale - used)
+
+
+def copy_finished(
+    file: BinaryIO, target: BinaryIO, is_wanted: Callable[[Entry], bool], exists: Callable[[str], bool]
+) -> tuple[int, int]:
+    """Copy the wanted successes whose files exist, and of videos only whole ones.
+
+    Returns:
+        The number of these results, in which a video counts once per model, and that of their annotated images.
+    """
+    section = _Section(file, 0, None)
+    incomplete = {
+        each for line, entries in section.lines() if not all(map(exists, _own_files(line))) for each in entries
+    }
+    count, pictures, videos = 0, 0, set()
+    for line, entries in section.lines():
+        if entries and all(
+            each.source and not each.error and each not in incomplete and is_wanted(each) for each in entries
+        ):
+            target.write(line)
+            if line.startswith(b'{"video":'):
+                videos.update(entries)
+            else:
+                count += 1
+                pictures += b'"annotated":' in line
+    return count + len(videos), pictures
 
 
 class _Section:

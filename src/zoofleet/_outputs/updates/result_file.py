@@ -22,7 +22,7 @@ class ResultFile:
 
     Args:
         path: the file. Missing folders are created.
-        append: keep earlier content and flush each record, as live sources need.
+        append: keep earlier content, as live sources need.
         notify: receives a message when earlier content is replaced or appended to.
 
     Raises:
@@ -82,8 +82,7 @@ class ResultFile:
         with naming(self.path):
             self.begin()
             self._file.write(lines)
-            if self._append:
-                self._file.flush()
+            self._file.flush()  # a kill loses nothing that was written
 
     def replace_with(self, other: Path) -> None:
         """Move another file into this one's place, without releasing the lock."""

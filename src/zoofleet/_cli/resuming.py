@@ -1,0 +1,172 @@
+"""Resumes an interrupted `submit` into a local folder, with the results that an uninterrupted run would give.
+
+The finished results stay, and the new jobs skip them if they are still fresh. A job of unchanged local videos is
+followed again instead, because only the cluster has the segments of an unfinished video.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from zoofleet import Client, Detect, Job, JobState, Videos
+from zoofleet._catalog import ModelName
+from zoofleet._cli.console import counted, notice
+from zoofleet._cli.queueing import Run, reads_local_files
+from zoofleet._cli.results.collect import collect_missing
+from zoofleet._cli.results.output import ResultWriter
+from zoofleet._cli.submission import Submission
+from zoofleet._outputs.updates.done_items import done_count
+from zoofleet._outputs.updates.identity import Entry
+from zoofleet._outputs.updates.merged_results import FolderResults
+from zoofleet._outputs.updates.unfinished import Unfinished
+from zoofleet._portable import path_of
+from zoofleet._wire.sources import LocalSources
+from zoofleet.errors import JobNotFoundError, PermissionDeniedError
+
+
+@dataclass(frozen=True, slots=True)
+class Resumed:
+    """What a run takes over from an interrupted one.
+
+    Attributes:
+        count: the finished results that stay in a folder whose other results are replaced. A video counts once.
+        picture_count: the annotated images of those.
+        video_run: the job of the videos, if it can be followed again.
+    """
+
+    count: int = 0
+    picture_count: int = 0
+    video_run: Run | None = None
+
+    def skipping(self, submission: Submission) -> Submission:
+        """Return a submission that skips the finished results."""
+        if not self.count:
+            return submission
+        done = (*submission.options["skip_done"], submission.destination.folder)
+        return replace(submission, options=submission.options | {"skip_done": done})
+
+    def is_exact(self, submission: Submission, jobs: Sequence[Job], replaced_count: int) -> bool:
+        """Return whether the jobs have skipped or replaced each finished result. If not, its item is gone."""
+        if not self.count or any(job.state is not JobState.SUCCEEDED for job in jobs):
+            return True
+        skipped = sum(done_count(job.skipped) * len(job.tasks) for job in jobs)
+        kept = self.count - replaced_count
+        return kept <= skipped if submission.options["skip_done"] else kept == skipped
+
+
+def describe(client: Client, submission: Submission) -> Unfinished:
+    """Return the marker of a submission, without its jobs. Call this before its videos are read."""
+    command = _digest(
+        Path.cwd(),
+        submission.manifest,
+        submission.video_tasks,
+        submission.options["tenant"],
+        submission.options["skip_done"],
+        (submission.annotates_images, submission.annotates_videos, submission.annotate_limit),
+    )
+    if not (videos := submission.files.videos):
+        return Unfinished(command, [])
+    versions = list(map(LocalSources().identity, videos))
+    return Unfinished(command, [], _digest(videos, versions, *_weights(client, submission)))
+
+
+def with_jobs(marker: Unfinished, runs: Sequence[Run]) -> Unfinished:
+    """Return a marker with the jobs that were queued."""
+    marker = replace(marker, jobs=[run.job.name for run in runs])
+    videos = runs[-1].videos
+    return marker if videos is None else replace(marker, seconds=videos.seconds, last_frames=videos.last_frames)
+
+
+def resume(client: Client, submission: Submission, marker: Unfinished) -> Resumed:
+    """Take over the results and jobs of an interrupted run of the same command, if the folder has one.
+
+    Raises:
+        FailedPreconditionError: another run is writing the folder.
+    """
+    folder = submission.destination.folder
+    earlier = Unfinished.read(folder)
+    if earlier is None or earlier.command != marker.command:
+        return Resumed()
+    video_run = None
+    # The lock shows that the run has ended, so its jobs have no reader.
+    with closing(submission.open_writer(resumes=True)) as writer:
+        writer.file.unfinished = earlier
+        for job in _existing(client, earlier.jobs):
+            if not _can_skip(client, submission) and submission.manifest is not None:
+                notice(
+                    f"Starting again. To collect the interrupted job instead, run 'zoofleet jobs results {job.name}'."
+                )
+            elif job.of_videos and marker.videos and marker.videos == earlier.videos and not _ended_early(job):
+                video_run = _video_run(job, submission, earlier)
+                notice(f"Resuming {job.name}.")
+            else:
+                _take_results(client, job, writer)
+    if submission.merges or not _can_skip(client, submission):
+        return Resumed(video_run=video_run)
+    with FolderResults(folder) as file:
+        count, picture_count = file.keep_finished(_input_test(submission))
+    if count:
+        notice(f"Resuming the interrupted run, which has {counted(count, 'finished result')} in {file.path}.")
+    return Resumed(count, picture_count, video_run)
+
+
+def _digest(*values: object) -> str:
+    return hashlib.sha256(ascii(values).encode()).hexdigest()
+
+
+def _weights(client: Client, submission: Submission) -> Iterator[str]:
+    """Yield the digests that the names of custom weights stand for now."""
+    crops = [task.crop_task for task in submission.tasks if isinstance(task, Detect) and task.crop_task is not None]
+    for task in (*submission.tasks, *crops):
+        if ModelName.parse(task.model).is_custom:
+            yield client.get_weights(task.model, tenant=submission.options["tenant"]).pinned_model
+
+
+def _existing(client: Client, names: Sequence[str]) -> list[Job]:
+    jobs = []
+    for name in names:
+        with suppress(JobNotFoundError, PermissionDeniedError):
+            jobs.append(client.get_job(name))
+    return jobs
+
+
+def _ended_early(job: Job) -> bool:
+    return job.state in (JobState.FAILED, JobState.CANCELLED)
+
+
+def _can_skip(client: Client, submission: Submission) -> bool:
+    """A recording needs all of its files, and the scheduler of a manifest must read the folder itself."""
+    return not submission.is_one_recording and (submission.manifest is None or reads_local_files(client))
+
+
+def _video_run(job: Job, submission: Submission, marker: Unfinished) -> Run:
+    videos = Videos(submission.files.videos)
+    videos.seconds.update(marker.seconds)
+    videos.last_frames.update(marker.last_frames)
+    return Run(job, videos=videos)
+
+
+def _take_results(client: Client, job: Job, writer: ResultWriter) -> None:
+    """Stop a job that kept running, and write what it has finished meanwhile."""
+    if not job.finished:
+        client.cancel_job(job.name)
+    if not job.of_videos:
+        collect_missing(client, job, writer)
+
+
+def _input_test(submission: Submission) -> Callable[[Entry], bool]:
+    """Return a test of whether a stored result's item may still be in the input."""
+    if submission.manifest is not None:
+        return _may_exist
+    videos = set(map(LocalSources().uri, submission.files.videos))
+    return lambda entry: entry.name in submission.files.items or entry.source in videos
+
+
+def _may_exist(entry: Entry) -> bool:
+    uri = entry.source.partition(" ")[0].partition("#")[0]  # the first of a pair, or a member's shard
+    return not uri.startswith("file:") or os.path.lexists(path_of(uri))

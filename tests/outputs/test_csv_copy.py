@@ -1,0 +1,78 @@
+"""The CSV copy of an `--out` folder."""
+
+import csv
+import shutil
+import subprocess
+import xml.etree.ElementTree as ET
+
+import pytest
+
+from zoofleet._cli.options import Format
+from zoofleet._cli.results import copies
+from zoofleet._outputs.json_lines import json_line
+
+NAMES = ["=1+1.jpg", "=1+1", "+1.jpg", "-2+3", "@SUM(1)", "\t=1", "café 猫.jpg", 'a;=1+1,"b".jpg']
+CELLS = ["'=1+1.jpg", "'=1+1", "'+1.jpg", "'-2+3", "'@SUM(1)", "'\t=1", "café 猫.jpg", 'a;=1+1,"b".jpg']
+CLASSES = {"model": "m", "task": "classify", "labels": [7, 2], "categories": ["crème", "tea"], "scores": [0.75, 1e-05]}
+OBJECTS = CLASSES | {"task": "detect", "image_size": [10, 20], "boxes": [[1, 2, 3, 4.5], [-0.5, 6, 7, 8]]}
+
+
+def converted(folder, *records):
+    (folder / "results.jsonl").write_text("".join(map(json_line, records)), "utf-8")
+    copies.update(folder, Format.CSV, None, [], "")
+    with (folder / "results.csv").open(encoding="utf-8-sig", newline="") as file:
+        return list(csv.reader(file))
+
+
+def test_classes_have_ranks_and_pass_through_columns_follow(tmp_path):
+    passed = {"category": "=A1", "offset": "-1.5", "tags": ["é"], "time": "noon"}
+    assert converted(tmp_path, {"item": "a"} | CLASSES | passed) == [
+        ["item", "model", "rank", "label", "category", "score", "error", "input_category", "offset", "tags", "time"],
+        ["a", "m", "1", "7", "crème", "0.75", "", "'=A1", "-1.5", '["é"]', "noon"],
+        ["a", "m", "2", "2", "tea", "1e-05", "", "'=A1", "-1.5", '["é"]', "noon"],
+    ]
+
+
+def test_frames_label_maps_and_flows(tmp_path):
+    crops = {"track_ids": [5, 0], "crop_categories": [["x", "y"], []], "crop_scores": [[0.5, 0.1], []]}
+    header, *rows = converted(
+        tmp_path,
+        {"video": "v", "frame": 3, "pts": 0.1, "results": [OBJECTS | crops]},
+        {"item": "s", "model": "m", "task": "segment", "pixels": {"sky": 9, "sea": 1}},
+        {"item": "f", "model": "m", "task": "estimate_flow", "mean_speed": 2.5},
+    )
+    columns = {name: list(values) for name, *values in zip(header, *rows, strict=True)}
+    assert columns["frame"] == ["3", "3", "", "", ""] and columns["track_id"] == ["5", "0", "", "", ""]
+    assert columns["x0"][:2] == ["1", "-0.5"] and columns["crop_category"][:2] == ["x", ""]
+    assert columns["category"][2:] == ["sky", "sea", ""] and columns["pixels"][2:] == ["9", "1", ""]
+    assert columns["mean_speed"][4] == "2.5" and columns["image_width"][0] == "20"
+
+
+def test_names_stay_text(tmp_path):
+    rows = converted(tmp_path, *({"item": name, "model": "m"} for name in [*NAMES, "two\nlines", "\udce9.jpg"]))
+    assert [row[0] for row in rows[1:]] == [*CELLS, "two\nlines", "\\udce9.jpg"]
+
+
+def test_no_results_give_a_header(tmp_path):
+    assert converted(tmp_path) == [["item", "model", "category", "score", "error"]]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("soffice"), reason="needs LibreOffice")
+def test_libreoffice_opens_it(tmp_path):
+    header, *_ = converted(tmp_path, *({"item": name} | OBJECTS for name in NAMES))
+    profile = f"-env:UserInstallation={(tmp_path / 'profile').as_uri()}"
+    options = "--infilter=CSV:44/59/9,34,76"  # UTF-8, split at commas, semicolons and tabs
+    command = ["soffice", profile, "--headless", options, "--convert-to", "fods", "results.csv"]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    sheet = (tmp_path / "results.fods").read_text("utf-8")
+    assert "table:formula" not in sheet
+    rows = ET.fromstring(sheet).findall(".//{*}table-row")
+    number = "{urn:oasis:names:tc:opendocument:xmlns:office:1.0}value"
+    cells = [
+        [float(cell.get(number)) if cell.get(number) else "".join(cell.itertext()).strip() for cell in row]
+        for row in rows
+    ]
+    assert cells[0] == header
+    assert [row[0] for row in cells[1::2]] == [cell.replace("\t", "") for cell in CELLS]
+    assert cells[1][2:9] == [7, "crème", 0.75, 1, 2, 3, 4.5] and cells[2][4:6] == [1e-05, -0.5]

@@ -217,6 +217,23 @@ def test_detection(home: tuple[Path, Up]) -> None:
 
 
 @pytest.mark.cluster
+def test_crops_and_yolo_labels(home: tuple[Path, Up], tmp_path: Path) -> None:
+    (tmp_path / "photos" / "sub").mkdir(parents=True)
+    image, exif = Image.new("RGB", (400, 300), "white"), Image.Exif()
+    image.save(tmp_path / "photos/a.jpg")
+    ImageDraw.Draw(image).rectangle((240, 30, 360, 150), fill="red")
+    exif[0x0112] = 6  # as a phone stores a turned photo
+    image.rotate(90, expand=True).save(tmp_path / "photos/sub/a.jpg", exif=exif)
+    run("docs/tasks.md#crops-and-yolo-labels", tmp_path, home[1])
+    with Image.open(tmp_path / "crops/square/sub/a.jpg-0.png") as crop:
+        assert np.asarray(crop).mean((0, 1)) == pytest.approx((255, 0, 0), abs=50)
+    label, *box = (tmp_path / "labels/sub/a.txt").read_text().split()
+    assert categories(ModelName.parse(DETECTOR))[int(label)] == "square"
+    assert list(map(float, box)) == pytest.approx([0.75, 0.3, 0.3, 0.4], abs=0.04)
+    assert (tmp_path / "labels/a.txt").read_text() == ""
+
+
+@pytest.mark.cluster
 def test_operations(home: tuple[Path, Up]) -> None:  # the last one: it drains the worker
     printed = run("docs/operations.md", *home)
     assert "6.6 workers\n0.032 scheduler cores\n0.002 Redis cores" in printed

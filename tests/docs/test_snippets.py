@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import unquote, urlsplit
 
 import pytest
 import typer
 import yaml
-from tests.support.docs import NOT_RUN, ROOT, anchor, parse, programs, read, snippets
+from tests.support.docs import NOT_RUN, ROOT, anchor, links, parse, programs, read, snippets
 
 from zoofleet import _cli
 from zoofleet._inputs.formats import read_rows
@@ -94,6 +96,22 @@ def test_links_into_the_manual_from_outside_it() -> None:
     for page, wanted in set(re.findall(r"(docs/[a-z-]+\.md)#?(.*)", found)):
         assert not wanted or wanted in map(anchor, re.findall("(?m)^#+ (.+)", read(page))), f"{page}#{wanted}"
         assert page in PAGES
+
+
+def test_every_link_and_image_is_a_tracked_file() -> None:
+    """A file that exists only in somebody's working tree does not count."""
+    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    files = listed.split("\0")
+    tracked = {*files, *(str(folder) for name in files for folder in Path(name).parents)}
+    found = [(page, link) for page in files if page.endswith(".md") for link in links(read(page))]
+    assert ("README.md", "docs/images/espresso.jpg") in found
+    for page, link in found:
+        if (parts := urlsplit(link)).scheme:
+            continue
+        target = os.path.normpath(Path(page).parent / unquote(parts.path)) if parts.path else page
+        assert target in tracked, f"{page}: {link}"
+        if parts.fragment and not page.startswith("docs/"):  # mkdocs checks the others, with generated headings
+            assert parts.fragment in map(anchor, re.findall("(?m)^#+ (.+)", read(target))), f"{page}: {link}"
 
 
 def commands() -> Iterator[tuple[str, list[str]]]:

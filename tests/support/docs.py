@@ -47,6 +47,11 @@ def parse(page: str, text: str) -> Iterator[Snippet]:
             yield Snippet(page, language, token.content.strip())
 
 
+def links(text: str) -> list[str]:
+    """Return the targets of a page's links and images, also of those in HTML."""
+    return re.findall(r"""<[^>]*\s(?:href|src)=["']([^"']+)""", MarkdownIt().enable("table").render(text))
+
+
 def anchor(heading: str) -> str:
     """Return the anchor of a heading, as mkdocs makes it."""
     return re.sub(r"[\s-]+", "-", re.sub(r"[^\w\s-]", "", heading).strip().lower())

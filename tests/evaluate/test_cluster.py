@@ -88,6 +88,7 @@ def test_the_command_reports_all_and_counts_what_fails(up: Up, client: Client, i
     assert first.returncode == 1, first.stderr
     assert "Traceback" not in first.stderr
     assert "acc@1 0.2500" in " ".join(first.stdout.split()) and "4 of 6 items, 2 failed" in first.stdout
+    assert "Splits found: none. Scored: all items." in first.stdout
     record: dict[str, Any] = json.loads((tmp_path / "a.json").read_bytes())
     assert record["metrics"]["acc@1"] == 0.25
     assert record["dataset"] == {"images": "val", "annotations": None, "item_count": 6}

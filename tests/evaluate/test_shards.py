@@ -102,3 +102,10 @@ def test_a_damaged_shard_is_a_failure(tmp_path):
     assert items == [(0, 3)] and "not a tar archive" in failures["b.tar#0"]
     with pytest.raises(InvalidArgumentError, match="not a tar archive"):
         open_dataset(MODEL, tmp_path / "b.tar")
+
+
+def test_trainval_shards_are_not_scored(tmp_path):
+    parquet(tmp_path / "trainval-0.parquet", label=["circle", "star"])
+    parquet(tmp_path / "test-0.parquet", label=["circle"])
+    dataset = open_dataset(MODEL, tmp_path)
+    assert (len(dataset.samples), dataset.split, dataset.splits) == (1, "test", ("test", "trainval"))

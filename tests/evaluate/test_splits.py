@@ -1,6 +1,7 @@
 """A dataset's own validation split is scored, whether the command names its root or its folder of images."""
 
 import json
+import re
 
 import pytest
 
@@ -129,3 +130,32 @@ def test_a_coco_file_decides_which_images_are_scored(tmp_path):
 def test_voc_boxes_that_may_be_sizes_are_named(tmp_path):
     files = {"images/a.jpg": "", "xml/a.xml": XML.replace("50", "20").replace("40", "15")}
     assert "may be a size" in opened(tmp_path, DETECTOR, files, "images", "xml").notes[0]
+
+
+@pytest.mark.parametrize("name", DATASETS)
+def test_trainval_is_a_training_split(tmp_path, name):
+    def renamed(text):
+        return re.sub(r"val(idation|id)?", "test", text.replace("test:\n", "")).replace("train", "trainval")
+
+    model, files, ways = DATASETS[name]
+    for way in ways:
+        dataset = opened(tmp_path, model, {renamed(path): renamed(text) for path, text in files.items()}, *way)
+        assert stems(dataset) == ["v.1"] and dataset.split.startswith("test"), way
+        assert [split.removesuffix("2017") for split in dataset.splits] == ["test", "trainval"]
+
+
+@pytest.mark.parametrize(("train", "other"), [("train_val", "Test"), ("seg_train", "seg_test"), ("train", "dev")])
+def test_splits_may_have_other_names(tmp_path, train, other):
+    dataset = opened(tmp_path, CLASSIFIER, {f"{train}/circle/a.jpg": "", f"{other}/circle/v.jpg": ""}, ".")
+    assert (stems(dataset), dataset.split, set(dataset.splits)) == (["v"], other, {train, other})
+
+
+def test_training_images_are_never_scored_silently(tmp_path):
+    files = each("images/{split}/{name}.jpg", "labels/{split}/{name}.txt", val="rest")
+    dataset = opened(tmp_path, DETECTOR, files, ".")
+    assert (dataset.split, dataset.splits) == ("", ("train",)) and "including the training split" in dataset.notes[0]
+
+
+def test_a_split_that_is_declared_twice_is_refused(tmp_path):
+    with pytest.raises(InvalidArgumentError, match="'val' appears twice"):
+        opened(tmp_path, DETECTOR, NESTED | {"data.yaml": "val: images/val\nval: images/train\n" + NAMES}, ".")

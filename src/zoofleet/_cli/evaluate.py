@@ -234,6 +234,9 @@ def _print(evaluation: Evaluation, before: Evaluation | None) -> None:
     for name, one in (("before: ", before), ("after: ", evaluation)):
         if one is not None:
             stdout().print(printable(f"{name if before else ''}{_summary(one)}"), markup=False, soft_wrap=True)
+    if evaluation.splits is not None:
+        splits = f"Splits found: {', '.join(evaluation.splits) or 'none'}. Scored: {evaluation.split or 'all items'}."
+        stdout().print(printable(splits), markup=False, soft_wrap=True)
     if evaluation.class_matching:
         stdout().print(printable(evaluation.class_matching), markup=False, soft_wrap=True)
     for note in evaluation.notes:

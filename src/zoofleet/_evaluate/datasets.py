@@ -52,6 +52,7 @@ class Dataset:
         notes: sentences on what does not count.
         class_matching: a sentence on how the classes are matched to the model's.
         split: the name of the split that the items belong to. Empty if they are all in `images`.
+        splits: the names of all splits that were found.
     """
 
     task: Task
@@ -62,6 +63,7 @@ class Dataset:
     notes: tuple[str, ...] = ()
     class_matching: str = ""
     split: str = ""
+    splits: tuple[str, ...] = ()
 
     @property
     def model(self) -> ModelName:
@@ -147,11 +149,10 @@ def open_dataset(
         raise InvalidArgumentError(f"limit is {limit}; accepted: 1 or more")
     if layout.annotations is None and source is not None:
         raise InvalidArgumentError(f"{name} is a classifier: its labels come from folder names, not from {source}")
-    shards, shard_split = find_shards(images, layout.shards_of, split) if layout.shards_of else ([], "")
+    shards, part = find_shards(images, layout.shards_of, split) if layout.shards_of else ([], Split(images, None))
     if shards:
         shard_options = ("class_order", "label_column", "image_column", "member_suffix")
         layout = replace(layout, read=partial(_read_shards, shards, layout.shards_of), options=shard_options)
-        part = Split(images, None, shard_split, images if shard_split else None)
     elif images.is_dir() or (layout.names_files and images.suffix.lower() in (".yaml", ".yml")):
         part = find_split(images, source, split, kind_of(name))
     else:
@@ -182,7 +183,7 @@ def open_dataset(
         _require_files(samples, images, source)
     notes = (*split_notes, *found.notes, *_skipped(images, [request.annotations, *found.files], found.samples))
     task = replace(task, **options)
-    return Dataset(task, images, source, samples, found.new_metric, notes, found.class_matching, split)
+    return Dataset(task, images, source, samples, found.new_metric, notes, found.class_matching, split, part.found)
 
 
 def _choice(kind: type[_Choice], option: str, value: str | None) -> _Choice | None:

@@ -56,6 +56,7 @@ class Evaluation:
         score_threshold: for detection, the threshold with the best F1. `worst` and the classes' `precision` and
             `recall` are measured at it.
         split: the split that was scored, such as `val`. Empty if the images were taken as given.
+        splits: all splits that were found. None in the report of a release that did not record them.
     """
 
     model: str
@@ -77,6 +78,7 @@ class Evaluation:
     worst: tuple[Mistake, ...] = ()
     score_threshold: float | None = None
     split: str = ""
+    splits: tuple[str, ...] | None = None
 
     def to_json(self) -> str:
         """Return a JSON text. Its format is stable: later versions add fields and change none.
@@ -96,7 +98,7 @@ class Evaluation:
             }
 
         Values that were not measured are null. `split`, `class_matching`, `confusion`, `curves`, `worst` and
-        `score_threshold` follow unless they are empty.
+        `score_threshold` follow unless they are empty, and `splits` unless it is None.
         """
         record: dict[str, object] = {
             "model": self.model,
@@ -120,6 +122,8 @@ class Evaluation:
             "score_threshold": self.score_threshold,
         }
         record |= {name: value for name, value in details.items() if value}
+        if self.splits is not None:
+            record["splits"] = list(self.splits)
         return json.dumps(record, ensure_ascii=False, indent=2, allow_nan=False) + "\n"
 
     @classmethod
@@ -159,6 +163,7 @@ class Evaluation:
                 ),
                 score_threshold=float(record["score_threshold"]) if "score_threshold" in record else None,
                 split=_typed(record.get("split", ""), str),
+                splits=tuple(_typed(name, str) for name in record["splits"]) if "splits" in record else None,
             )
         except OSError as error:
             raise InvalidArgumentError(f"cannot read {path}: {error.strerror}") from None

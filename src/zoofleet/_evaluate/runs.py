@@ -83,6 +83,7 @@ def evaluate(client: Client, dataset: Dataset, on_progress: Callable[[Progress],
         worst=scores.worst,
         score_threshold=scores.score_threshold,
         split=dataset.split,
+        splits=dataset.splits,
     )
 
 

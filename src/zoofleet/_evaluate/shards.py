@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from zoofleet._evaluate.details import Media, Shard, ShardImage
 from zoofleet._evaluate.files import listed
-from zoofleet._evaluate.splits import SPLIT_NAME, choose
+from zoofleet._evaluate.splits import SPLIT_NAME, Split, choose
 from zoofleet._media.braces import expand, has_braces
 from zoofleet._media.discovery import TAR_SUFFIXES, FileKind, describe, discover, kind_of
 from zoofleet._outputs.table_formats import UNCOMMITTED, table_format
@@ -44,7 +44,7 @@ class LabeledShards:
     notes: list[str] = field(default_factory=list)
 
 
-def find_shards(images: Path, wanted: FileKind, split: str | None) -> tuple[list[Path], str]:
+def find_shards(images: Path, wanted: FileKind, split: str | None) -> tuple[list[Path], Split]:
     """Return the shards that a file, a pattern or a folder without class folders stands for, and their split, if any.
 
     Raises:
@@ -54,7 +54,7 @@ def find_shards(images: Path, wanted: FileKind, split: str | None) -> tuple[list
     if is_folder := images.is_dir():
         for name, kind in discover([str(images)]).left.items():
             if kind is wanted and Path(name).parent != images:
-                return [], ""
+                return [], Split(images, None)
             if kind is FileKind.SHARD and not UNCOMMITTED.search(f"/{slashed(Path(name).relative_to(images))}"):
                 shards.append(Path(name))
     else:
@@ -66,11 +66,12 @@ def find_shards(images: Path, wanted: FileKind, split: str | None) -> tuple[list
             raise InvalidArgumentError(f"{folder} is {table}, whose files may hold deleted rows; export it as Parquet")
     places = (SPLIT_NAME.search(slashed(path.relative_to(images)) if is_folder else path.name) for path in shards)
     splits = [found[1].lower() if found else "" for found in places]
-    names = sorted(set(splits) - {""})
-    has_choice = shards and (split is not None or (is_folder and len(names) > 1))
-    if not has_choice or (split := choose(names, split, images)) is None:
-        return shards, ""
-    return [path for path, name in zip(shards, splits, strict=True) if name == split], split
+    known = tuple(sorted(set(splits) - {""}))
+    has_choice = shards and (split is not None or (is_folder and len(known) > 1))
+    if not has_choice or (split := choose(known, split, images)) is None:
+        return shards, Split(images, None, found=known)
+    chosen = [path for path, name in zip(shards, splits, strict=True) if name == split]
+    return chosen, Split(images, None, split, images, found=known)
 
 
 def read_labeled(shards: Sequence[Shard], label_column: str | None) -> LabeledShards:

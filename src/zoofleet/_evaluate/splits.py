@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -13,12 +13,19 @@ from zoofleet._evaluate.files import files_with, listed, locate, read_text
 from zoofleet._evaluate.metrics import Sample
 from zoofleet._media.sources import IMAGE_SUFFIXES
 from zoofleet._model_files.label_files import parse_yaml
+from zoofleet._model_files.label_text import AmbiguousError
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidArgumentError
 
 ALL: Final = "all"
 
-SPLIT_NAME: Final = re.compile(r"(?i)(?<![a-z])(train(?:ing)?|val(?:id|idation)?|test(?:ing)?)(\d{4})?(?![a-z])")
+SPLIT_NAME: Final = re.compile(
+    r"(?i)(?<![a-z])(train(?:ing|aug|[_+-]?val(?:id|idation)?)?|val(?:id|idation)?|test(?:ing)?)(\d{4})?(?![a-z])"
+)
+
+_SYNONYMS: Final = {"training": "train", "valid": "val", "validation": "val", "testing": "test"}
+_HELD_OUT: Final[tuple[str, ...]] = ("val", "test", "minival", "dev", "eval", "holdout")
+"""The kinds of split that are scored by default, in order of preference."""
 
 _IMAGE_FOLDERS: Final = ("images", "JPEGImages")
 _ANNOTATION_FOLDERS: Final = {
@@ -38,6 +45,7 @@ class Split:
         name: the split's name; empty if the images are taken as given.
         origin: the file or folder that defines it.
         members: the `key_of` each of its images; None for all in `images`.
+        found: the names of all splits of the dataset.
     """
 
     images: Path
@@ -45,6 +53,7 @@ class Split:
     name: str = ""
     origin: Path | None = None
     members: frozenset[str] | None = None
+    found: tuple[str, ...] = ()
 
 
 def key_of(image: Path) -> str:
@@ -58,20 +67,36 @@ def choose(names: Sequence[str], wanted: str | None, where: Path) -> str | None:
     Raises:
         InvalidArgumentError: there is no split of the wanted name.
     """
-
-    def kind(name: str) -> str:
-        return name.lower()[:3] if SPLIT_NAME.fullmatch(name) else name
-
     if wanted == ALL or wanted in names:
         return None if wanted == ALL else wanted
-    defaults = ["val", "tes"] if "tra" in map(kind, names) else ["val"]
-    kinds = defaults if wanted is None else [kind(wanted)] * wanted.isalpha()
-    found = next((name for each in kinds for name in sorted(names) if kind(name) == each), None)
+    if wanted is None:
+        kinds = _HELD_OUT if any(map(_is_training, names)) else _HELD_OUT[:1]
+    else:
+        kinds = (_kind(wanted),) if wanted.isalpha() else ()
+    ordered = sorted(names, key=lambda name: (not SPLIT_NAME.fullmatch(name), name))
+    found = next((name for each in kinds for name in ordered if _kind(name) == each), None)
     if found is None and wanted is not None:
         raise InvalidArgumentError(
             f"{where} has no split {wanted[:80]!r}; accepted: {', '.join([*sorted(names), ALL])[:500]}", "split"
         )
     return found
+
+
+def _kind(name: str) -> str:
+    """Return the usual word for a split, such as `val` for `Validation2017` or `val_images`."""
+    word = (found[1] if (found := SPLIT_NAME.search(name)) else name).lower()
+    return _SYNONYMS.get(word, word)
+
+
+def _is_training(name: str) -> bool:
+    return bool(SPLIT_NAME.search(name)) and _kind(name).startswith("train")
+
+
+def _split_names(names: Collection[str]) -> list[str]:
+    """Return the names of splits. Others than the usual ones count only as a pair, like `seg_train` and `dev`."""
+    training = list(filter(_is_training, names))
+    held_out = [name for name in names if _kind(name) in _HELD_OUT]
+    return [*training, *held_out] if training and held_out else list(filter(SPLIT_NAME.fullmatch, names))
 
 
 def find_split(images: Path, annotations: Path | None, wanted: str | None, task: TaskKind) -> Split:
@@ -105,18 +130,21 @@ def find_split(images: Path, annotations: Path | None, wanted: str | None, task:
     if annotations is None and splits and task is TaskKind.DETECT:
         annotations = root
     named = SPLIT_NAME.search(annotations.stem) if annotations and is_coco and splits else None
+    found = tuple(sorted(splits))
     if (name := choose(list(splits), wanted or (named[0] if named else None), config or root)) is None:
         if has_classes and splits and wanted == ALL:
             raise InvalidArgumentError(
                 f"each split of {root} has its own class folders; accepted: {listed(splits)}", "split"
             )
-        return Split(images, annotations)
+        return Split(images, annotations, found=found)
     entries = splits[name]
     if len(entries) == 1 and entries[0].is_dir() and (is_yaml or root.resolve() in entries[0].resolve().parents):
         images = _subfolder(entries[0], _IMAGE_FOLDERS[:1] if names else ()) or entries[0]
-        return Split(images, annotations and _of_split(annotations, entries[0].name, task), name, entries[0])
+        return Split(
+            images, annotations and _of_split(annotations, entries[0].name, task), name, entries[0], found=found
+        )
     members = frozenset(key_of(path) for entry in entries for path in _members(entry, images))
-    return Split(images, annotations, name, entries[0] if len(entries) == 1 else config, members)
+    return Split(images, annotations, name, entries[0] if len(entries) == 1 else config, members, found)
 
 
 def select(split: Split, samples: Sequence[Sample], wanted: str | None) -> tuple[Sequence[Sample], str, list[str]]:
@@ -125,6 +153,10 @@ def select(split: Split, samples: Sequence[Sample], wanted: str | None) -> tuple
     Raises:
         InvalidArgumentError: the wanted split has none.
     """
+    training = [] if split.name else list(filter(_is_training, split.found))
+    # CVAT lists all images of any export in `train.txt`, so a single list means nothing.
+    if training and (len(split.found) > 1 or (split.images / training[0]).is_dir()):
+        return samples, "", [f"Scored all images, including the training split {training[0]!r}; choose with --split."]
     what = f"the split {split.name!r} ({split.origin})"
     if split.members is None:
         return samples, split.name, [f"Scored {what}; choose another with --split."] if split.origin else []
@@ -151,12 +183,18 @@ def _configs(annotations: Path | None, places: Sequence[Path]) -> Iterator[Path]
     for place in places if not found else ():
         found += sorted(place.glob("[!.]*.y*ml"), key=lambda path: (path.stem not in ("data", "dataset"), path))
     for path in found:
-        if len(set(re.findall(r"(?m)^(names|train|val\w*|test) *:", text := read_text(path)))) > 1 and "names" in text:
+        if (
+            len(set(re.findall(r"(?m)^(names|train\w*|val\w*|test) *:", text := read_text(path)))) > 1
+            and "names" in text
+        ):
             yield path
 
 
 def _settings(config: Path) -> Mapping[str, Any]:
-    content = parse_yaml(config, read_text(config))
+    try:
+        content = parse_yaml(config, read_text(config))
+    except AmbiguousError as error:
+        raise InvalidArgumentError(f"{config}: {error}") from None
     return content if isinstance(content, dict) else {}
 
 
@@ -180,7 +218,7 @@ def _declared(config: Path) -> dict[str, list[Path]]:
     return {
         name: [place(str(entry)) for entry in (value if isinstance(value, list) else [value])]
         for name, value in _settings(config).items()
-        if value and value not in ("null", "~") and (SPLIT_NAME.fullmatch(name) or name == "minival")
+        if value and value not in ("null", "~") and (SPLIT_NAME.fullmatch(name) or name in _HELD_OUT)
     }
 
 
@@ -189,16 +227,20 @@ def _lists(places: Sequence[Path], task: TaskKind) -> dict[str, list[Path]]:
     for place in places:
         sets = place / "ImageSets" / ("Main" if task is TaskKind.DETECT else "Segmentation")
         found = {path.stem: [path] for path in sets.glob("[!.]*.txt") if not re.search("_(train|val|test)", path.stem)}
-        loose = ((path.stem.removeprefix("autosplit_"), path) for path in place.glob("*.txt"))
-        if found := found or {name: [path] for name, path in loose if SPLIT_NAME.fullmatch(name)}:
+        loose = {path.stem.removeprefix("autosplit_"): path for path in place.glob("*.txt")}
+        # The labels of an image may be named `test_1.txt`.
+        whole = [name for name in loose if SPLIT_NAME.fullmatch(name) or name in _HELD_OUT]
+        if found := found or {name: [loose[name]] for name in _split_names(whole)}:
             return found
     return {}
 
 
 def _folders(images: Path, *, has_classes: bool) -> dict[str, list[Path]]:
     """Return the subfolders that are named as splits. A class may be named `train` too, but has no subfolders."""
-    found = [path for path in images.iterdir() if SPLIT_NAME.fullmatch(path.name) and path.is_dir()]
-    return {path.name: [path] for path in found if not has_classes or any(each.is_dir() for each in path.iterdir())}
+    named = (path for path in images.iterdir() if _is_training(path.name) or _kind(path.name) in _HELD_OUT)
+    folders = (path for path in named if path.is_dir() and not path.name.startswith("."))
+    found = [path.name for path in folders if not has_classes or any(each.is_dir() for each in path.iterdir())]
+    return {name: [images / name] for name in _split_names(found)}
 
 
 def _has_images(coco: Path | None, images: Path) -> bool:
@@ -212,7 +254,7 @@ def _of_split(annotations: Path, name: str, task: TaskKind) -> Path:
     if task is not TaskKind.DETECT:
         return _subfolder(annotations, [name]) or annotations
     files = sorted(path for folder in (annotations, annotations / "annotations") for path in folder.glob("*.json"))
-    named = [path for path in files if (found := SPLIT_NAME.search(path.stem)) and found[0][:3] == name[:3]]
+    named = [path for path in files if _kind(path.stem) == _kind(name)]
     named = [path for path in named if name in path.stem] or named
     named = [path for path in named if path.name.startswith("instances")] or named
     if len(named) > 1:

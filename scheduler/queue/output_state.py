@@ -123,6 +123,7 @@ class OutputRecord:
         pruned: the number of rows that were pruned.
         prune_warning: why none were.
         notes: warnings for `Job.warnings`.
+        replaced: the number of rows that were replaced.
         is_marked: whether its folder has a `FolderMark`.
     """
 
@@ -139,6 +140,7 @@ class OutputRecord:
     pruned: int = 0
     prune_warning: str = ""
     notes: tuple[str, ...] = ()
+    replaced: int = 0
     is_marked: bool = False
 
     @classmethod
@@ -161,6 +163,7 @@ class OutputRecord:
             pruned=int(fields.get(b"output:pruned", 0)),
             prune_warning=fields.get(b"output:warning", b"").decode(),
             notes=tuple(fields.get(b"output:notes", b"").decode().splitlines()),
+            replaced=int(fields.get(b"output:replaced", 0)),
             is_marked=b"output:marked" in fields,
         )
 
@@ -169,6 +172,7 @@ class OutputRecord:
         output.part_count = self.published
         output.written_count = self.written - self.staged
         output.pruned_count, output.prune_warning = self.pruned, self.prune_warning
+        output.replaced_count = self.replaced
         if self.end:
             output.end_time.FromMilliseconds(self.end)
         if self.error is not None:
@@ -177,7 +181,7 @@ class OutputRecord:
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """How an output ended. The first three attributes are those of `OutputRecord`.
+    """How an output ended. The first four attributes are those of `OutputRecord`.
 
     Attributes:
         totals: the numbers of its parts and results, if Redis has counted others.
@@ -186,6 +190,7 @@ class Ending:
     pruned: int = 0
     prune_warning: str = ""
     notes: Sequence[str] = ()
+    replaced: int = 0
     totals: tuple[int, ...] = ()
 
 
@@ -272,7 +277,7 @@ class Progress:
 
     async def end(self, claim: Claim, ending: Ending) -> None:
         """End an output of which all is written, so that its job may expire."""
-        fields = (ending.pruned, ending.prune_warning, "\n".join(ending.notes), *ending.totals)
+        fields = (ending.pruned, ending.prune_warning, "\n".join(ending.notes), ending.replaced, *ending.totals)
         await self._store.run("output_end", claim.job_id, claim.token, *fields)
 
     async def publish(self, claim: Claim, results: int, entries: Sequence[Mapping[str, Any]]) -> None:

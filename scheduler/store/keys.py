@@ -37,6 +37,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 output:token (of who writes), output:error (Status),
                                 output:since (of the first failure), output:end,
                                 output:pruned (rows), output:warning (why none),
+                                output:replaced (rows),
                                 output:notes (warnings, one per line), output:marked
                                 (see folder_marks.py);
                                 if written results are dropped: output:room (bytes

@@ -124,6 +124,7 @@ class JobTable:
             "committed": True,
             "time": time.time(),
             "kept": change.kept_rows,
+            "replaced": change.replaced_rows,
             "obsolete": change.obsolete,
         }
 
@@ -159,7 +160,8 @@ class JobTable:
                     f"did not prune {pruner.others} of the table's rows that this manifest lacks, because they are "
                     "from other inputs; if it lists the whole table, use --prune-all"
                 )
-        return Ending(change.note, pruner.warning if pruner else "", notes)
+        replaced = change.replaced_rows + sum(part.get("replaced", 0) for part in parts)
+        return Ending(change.note, pruner.warning if pruner else "", notes, replaced)
 
     def _is_due(self, parts: Sequence[PartEntry]) -> bool:
         """Return whether half of the interval has passed since the last commit. The next part may take a whole one."""
@@ -180,7 +182,7 @@ class JobTable:
     def _report(self, outcome: str, change: Change) -> None:
         self._counts.table_commits[outcome] += 1
         if outcome == "committed":
-            self._counts.table_rows.update(replaced=change.removed_rows - change.note, pruned=change.note)
+            self._counts.table_rows.update(replaced=change.replaced_rows, pruned=change.note)
             self._counts.table_bytes += sum(file.size for file in change.added)
 
     def _batches(

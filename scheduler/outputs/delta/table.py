@@ -63,6 +63,11 @@ class Change:
     kept_rows: int = 0
     is_forced: bool = False
 
+    @property
+    def replaced_rows(self) -> int:
+        """The removed rows that were not pruned. 0 for a repeated commit, which has only its `note`."""
+        return max(self.removed_rows - self.note, 0)
+
 
 class Table:
     """The table of one job. Its methods block, and raise what those of `Storage` and `read_snapshot` raise.

@@ -238,6 +238,8 @@ def print_output(job: Job) -> None:
         f"{escape(path_of(output.uri))}",
         soft_wrap=True,
     )
+    if output.replaced_count:
+        stdout().print(f"replaced {counted(output.replaced_count, 'earlier row')}")
     if output.prune_warning:
         stdout().print(f"[yellow]nothing was pruned: {escape(output.prune_warning)}[/]", soft_wrap=True)
     elif output.pruned_count:

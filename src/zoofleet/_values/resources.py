@@ -122,6 +122,7 @@ class Output:
         pruned_count: number of rows that `prune` removed.
         prune_warning: why `prune` removed nothing although the job succeeded.
         amends: for a job of requeued dead letters, the job in whose output the results replace their errors.
+        replaced_count: number of a Delta table's rows that the job's results replaced, once the output is complete.
         prune: for `DELTA`, remove the rows of items that are gone from the manifest or `prune_scope`, once the job has
             succeeded. Set by the caller, as is `prune_scope`.
         prune_all: with `prune`, the manifest lists the whole table, so rows from other inputs are removed too.
@@ -138,6 +139,7 @@ class Output:
     pruned_count: int = 0
     prune_warning: str = ""
     amends: str = ""
+    replaced_count: int = 0
     prune: bool = field(default=False, kw_only=True)
     prune_scope: Sequence[str] = field(default=(), kw_only=True)
     prune_all: bool = field(default=False, kw_only=True)
@@ -159,6 +161,7 @@ class Output:
             pruned_count=proto.pruned_count,
             prune_warning=proto.prune_warning,
             amends=proto.amends,
+            replaced_count=proto.replaced_count,
             prune=proto.prune,
             prune_scope=tuple(proto.prune_scope),
             prune_all=proto.prune_all,

@@ -464,6 +464,7 @@ class Output(message.Message):
     AMENDS_FIELD_NUMBER: builtins.int
     PRUNE_WARNING_FIELD_NUMBER: builtins.int
     PRUNE_ALL_FIELD_NUMBER: builtins.int
+    REPLACED_COUNT_FIELD_NUMBER: builtins.int
     uri: builtins.str
     """The folder, under one of the scheduler's allowed prefixes: `file:///data/out`, `s3://bucket/out`."""
     format: Output.Format.ValueType
@@ -484,6 +485,10 @@ class Output(message.Message):
     """Output only. Why `prune` removed nothing although the job succeeded; empty otherwise."""
     prune_all: builtins.bool
     """With `prune` and a manifest: the manifest lists the whole table, so rows from other inputs are removed too."""
+    replaced_count: builtins.int
+    """Output only. Rows of a Delta table that the job's results replaced, once the output is complete. It omits a commit
+    whose scheduler died before recording it, and is 0 for requeued dead letters.
+    """
     @builtins.property
     def end_time(self) -> timestamp_pb2.Timestamp:
         """Output only. When writing finished or was abandoned; unset before."""
@@ -513,10 +518,11 @@ class Output(message.Message):
         amends: builtins.str = ...,
         prune_warning: builtins.str = ...,
         prune_all: builtins.bool = ...,
+        replaced_count: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["amends", b"amends", "end_time", b"end_time", "error", b"error", "format", b"format", "part_count", b"part_count", "prune", b"prune", "prune_all", b"prune_all", "prune_scope", b"prune_scope", "prune_warning", b"prune_warning", "pruned_count", b"pruned_count", "uri", b"uri", "written_count", b"written_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["amends", b"amends", "end_time", b"end_time", "error", b"error", "format", b"format", "part_count", b"part_count", "prune", b"prune", "prune_all", b"prune_all", "prune_scope", b"prune_scope", "prune_warning", b"prune_warning", "pruned_count", b"pruned_count", "replaced_count", b"replaced_count", "uri", b"uri", "written_count", b"written_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

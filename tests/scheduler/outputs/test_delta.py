@@ -65,6 +65,7 @@ async def test_a_second_upload_runs_only_what_is_new_changed_or_failed(cluster, 
     before = len(cluster.executions())
     job = await run(cluster, [photos / name for name in files], table_at(table))
     assert sorted(cluster.executions()[before:]) == sorted(changes.values()) and job.skipped == {"done": 2}
+    assert job.output.replaced_count == 2
     assert answers_in(table) == answers_to(files)
     version = DeltaTable(table).version()
     job = await run(cluster, [photos / name for name in files], table_at(table))
@@ -88,6 +89,7 @@ async def test_prune_removes_only_what_is_gone_from_the_listed_folder(cluster, s
     assert len(answers_in(table)) == 10
     job = await run(cluster, listing(photos / "a"), table_at(table, prune=True))
     assert (job.item_count, job.output.pruned_count, job.output.prune_warning) == (0, 2, "")
+    assert job.output.replaced_count == 0
     assert answers_in(table) == sorted(2 * answers_to(by_name("1.jpg", "3.jpg", "4.jpg", "5.jpg")), key=str)
 
     shutil.rmtree(photos / "a")

@@ -5,7 +5,8 @@
 -- ARGV[3]  number of rows that were pruned
 -- ARGV[4]  why none were, or ''
 -- ARGV[5]  warnings, one per line
--- ARGV[6], ARGV[7]  optional: the numbers of parts and results that it has
+-- ARGV[6]  number of rows that were replaced
+-- ARGV[7], ARGV[8]  optional: the numbers of parts and results that it has
 --
 -- Returns 1, or 0 where another replica has taken over, which then does the same.
 
@@ -20,8 +21,11 @@ end
 if (ARGV[5] or '') ~= '' then
   redis.call('HSET', key('job', ARGV[1]), 'output:notes', ARGV[5])
 end
-if ARGV[6] then
-  redis.call('HSET', key('job', ARGV[1]), 'output:parts', ARGV[6], 'output:written', ARGV[7])
+if ARGV[6] ~= '0' then
+  redis.call('HSET', key('job', ARGV[1]), 'output:replaced', ARGV[6])
+end
+if ARGV[7] then
+  redis.call('HSET', key('job', ARGV[1]), 'output:parts', ARGV[7], 'output:written', ARGV[8])
   redis.call('HDEL', key('job', ARGV[1]), 'output:staged')
 end
 end_output(ARGV[1])

@@ -13,8 +13,9 @@ from typing import Any, Final
 from safetensors.torch import load_file
 from torch import Tensor
 
+from zoofleet._catalog.inert_pickle import REMEDY, Inert, entries_of
 from zoofleet.errors import InvalidWeightsError
-from zoofleet.models._inert_pickle import REMEDY, Inert, TorchFile, entries_of
+from zoofleet.models._inert_pickle import TorchFile
 
 __all__ = ["Contents", "read_checkpoint"]
 
@@ -99,6 +100,8 @@ def _read(path: Path) -> Contents:
     search.visit(search.file.content, ())
     if search.has_module and not any(tensor.ndim > 1 for tensor in search.found.tensors.values()):
         raise InvalidWeightsError(f"the checkpoint is a pickled model, and loading it would run its code; {REMEDY}")
+    if "img_size" in entries_of(entries_of(search.file.content).get("args")):  # the client reports on timm's arguments
+        search.found.ignored = [key for key in search.found.ignored if key not in ("arch", "args")]
     if not search.found.tensors:
         raise InvalidWeightsError(
             f"the checkpoint has no state dict, only the entries {search.found.ignored[:8]!r:.200}; {REMEDY}"

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from zoofleet import _catalog
 from zoofleet._catalog import RANDOM, ModelName
-from zoofleet._catalog.custom import LINEAR_HEAD, MAX_CATEGORIES, Choices, CustomConfig, Preprocessing
+from zoofleet._catalog.custom import LINEAR_HEAD, MAX_CATEGORIES, TIMM_EXPORT, Choices, CustomConfig, Preprocessing
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
 from zoofleet.models._checkpoint_keys import find_model, is_averaged, some
 from zoofleet.models._hub import own_tensors
@@ -27,6 +27,9 @@ from zoofleet.models.detection.backbone_utils import drop_norm_eps
 
 __all__ = ["Fit", "fit", "load_custom", "with_negative_class"]
 
+_NO_BUILDER: Final = (
+    f"It fits no other builder either. If it is from timm, {TIMM_EXPORT}. Export other models with torch.onnx.export"
+)
 _PROBES: Final = {"num_classes": 1009, "num_keypoints": 1013}
 """Primes that divide no other dimension in the zoo, so a model built with them shows which tensors depend on them."""
 
@@ -87,7 +90,7 @@ def fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig, choices
         fitted = _fit(builder, state, config, choices)
     except InvalidWeightsError as error:
         others = ", ".join(_other_builders(builder, state, choices))
-        advice = f"It fits {others}" if others else "It fits no other builder either"
+        advice = f"It fits {others}" if others else _NO_BUILDER
         raise InvalidWeightsError(f"the checkpoint does not fit {builder}: {error}. {advice}") from None
     for key, tensor in fitted.model.state_dict().items():
         if tensor.is_floating_point() and not tensor.isfinite().all():

@@ -8,22 +8,19 @@ from __future__ import annotations
 
 import io
 import mmap
-import pickle
 import struct
 import sys
 import zipfile
-from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import IO, Any, Final
 
 import torch
 from torch import Tensor
 
+from zoofleet._catalog.inert_pickle import REMEDY, Inert, InertUnpickler
 from zoofleet.errors import InvalidWeightsError
 
-__all__ = ["REMEDY", "Inert", "TorchFile", "entries_of"]
-
-REMEDY: Final = "save the weights alone with torch.save(model.state_dict(), path)"
+__all__ = ["TorchFile"]
 
 _LEGACY_MAGIC: Final = 0x1950A86A20F9469CFC6C
 _ZIP_HEADER: Final = struct.Struct("<26xHH")
@@ -46,66 +43,6 @@ _DTYPES: Final = {
 }
 _TENSORS: Final = ("_rebuild_tensor", "_rebuild_tensor_v2")
 _WRAPPERS: Final = ("_rebuild_parameter", "_rebuild_parameter_with_state", "_rebuild_device_tensor_from_cpu_tensor")
-
-
-class Inert:
-    """Stands for an object of a pickle, and records how it would have been built."""
-
-    name = ""
-    arguments: tuple[Any, ...]
-    entries: dict[Any, Any]
-    state: Any
-
-    def __new__(cls, *arguments: Any, **_: Any) -> Any:
-        self = super().__new__(cls)
-        self.arguments, self.entries, self.state = arguments, {}, None
-        return self
-
-    def __call__(self, *_: Any) -> Any:
-        return Inert()
-
-    def __setstate__(self, state: Any) -> None:
-        self.state = state
-
-    def __setitem__(self, key: Any, value: Any) -> None:
-        self.entries[key] = value
-
-    def extend(self, _: Iterable[Any]) -> None:
-        """Ignore the items of a list-like object."""
-
-    def append(self, _: Any) -> None:
-        """Ignore an item of a list-like object."""
-
-    @property
-    def is_module(self) -> bool:
-        """Whether this is a pickled `nn.Module`."""
-        return isinstance(self.state, dict) and "_modules" in self.state
-
-
-def entries_of(value: Any) -> Mapping[Any, Any]:
-    """Return the items of a dict of any class, or the attributes of an object other than a module."""
-    if not isinstance(value, Inert):
-        return value if isinstance(value, dict) else {}
-    if value.name == "OrderedDict" and value.arguments:  # as Python 2 pickled it
-        return dict(value.arguments[0])
-    return value.entries or (value.state if isinstance(value.state, dict) and not value.is_module else {})
-
-
-class _Unpickler(pickle.Unpickler):
-    def __init__(self, file: IO[bytes], storage_types: dict[str, Any]) -> None:
-        super().__init__(file, encoding="utf-8", errors="replace")
-        self._storage_types = storage_types
-
-    def find_class(self, module: str, name: str) -> type[Inert]:
-        if module in ("posix", "nt") and not name.endswith("_result"):
-            raise InvalidWeightsError(f"the checkpoint holds pickled code that calls os.{name:.80}; {REMEDY}")
-        return type("Inert", (Inert,), {"name": name})
-
-    def persistent_load(self, identifier: Any) -> Any:
-        if identifier[0] == "module":  # the legacy format saves a class with its source
-            return identifier[1]
-        self._storage_types[identifier[2]] = identifier[1]
-        return identifier
 
 
 class TorchFile:
@@ -148,7 +85,7 @@ class TorchFile:
         return flat.as_strided(shape, strides, offset)
 
     def _load(self, file: IO[bytes]) -> Any:
-        return _Unpickler(file, self._storage_types).load()
+        return InertUnpickler(file, self._storage_types).load()
 
     def _slice(self, start: int, size: int) -> memoryview:
         if start + size > len(self._data):

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from zoofleet._inputs.formats.choices import Choices
+from zoofleet._outputs.updates.model_history import Naming
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
@@ -34,6 +35,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.jobs.legacy_digest import LegacyDigest
 from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
 from zoofleet.scheduler.jobs.skipped_uploads import SkippedUploads
+from zoofleet.scheduler.jobs.table_models import table_namings
 from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
 from zoofleet.scheduler.manifests.anchors import find_anchor
 from zoofleet.scheduler.manifests.reader import check_manifest
@@ -121,6 +123,7 @@ class Upload:
         self._job_id = uuid.uuid4().hex
         self._known = False
         self._anchor = ""
+        self._namings: dict[str, Naming] = {}
         self._has_shards = False
         self.published = False
         """Whether it has become a job, so that nothing is left to close."""
@@ -171,6 +174,9 @@ class Upload:
                 if self._spec.HasField("output") and not self._spec.output.amends:
                     await self._queue.check_output(self._spec)
                     await check_output(self._spec, self._config)
+                    self._namings = await table_namings(self._spec, self._queue.weights, self._config)
+                    if self._namings:
+                        check_models(await self.resolved())
                 if self._spec.skip_done:
                     await expand_patterns(self._spec, self._config, _EARLIER_OUTPUTS)
                     await check_earlier_outputs(self._spec, self._config)
@@ -332,6 +338,11 @@ class Upload:
         except UnknownWeightsError:
             if await self._made() is None:  # a repeated request gets its job even if the name has been removed
                 raise
+        for task in job.tasks:
+            if naming := self._namings.get(task.model_name):
+                task.model_name = str(naming.name)
+                if naming.warning:
+                    job.warnings.append(naming.warning)
 
     async def _made(self) -> str | None:
         """Return the digest of the job that was made with the request id, or None where there is none."""

@@ -18,6 +18,7 @@ from typing import Final
 
 from zoofleet._catalog import DIGEST_DIGITS, ModelName
 from zoofleet._catalog.custom import check_format
+from zoofleet._catalog.file_names import FileName
 from zoofleet._catalog.labels import labels_of
 from zoofleet._catalog.spec import check_embedding, spec_of
 from zoofleet._values.weights import CustomWeights, described
@@ -79,7 +80,7 @@ class WeightsRegistry:
             UnknownWeightsError: the tenant has no such weights.
             InvalidWeightsError: a newer version stored them.
         """
-        found = await self._find(model, tenant)
+        found = await self._find(model, tenant) or await self._find_by_short_name(model, tenant)
         if found is None or not (any_tenant or found[0].tenant == tenant):
             raise await self._unknown(model, tenant)
         found[0].model = "" if model.digest else str(model)
@@ -277,6 +278,16 @@ class WeightsRegistry:
         weights = models_pb2.CustomWeights.FromString(found[0])
         check_format(weights.format)
         return (weights, found[1].decode()) if weights.pinned_model.startswith(f"{model.builder}@") else None
+
+    async def _find_by_short_name(self, model: ModelName, tenant: str) -> tuple[models_pb2.CustomWeights, str] | None:
+        """Find a model's file by the name that 0.5 gave it, which scripts may have."""
+        short = FileName.parse(str(model))
+        if short is None or short.place:
+            return None
+        for name in map(FileName.parse, sorted(await self.names(tenant))):
+            if name and name.is_copy(short):
+                return await self._find(ModelName.parse(str(name)), tenant)
+        return None
 
     async def _unknown(self, model: ModelName, tenant: str) -> UnknownWeightsError:
         names = (name.partition("@") for name in sorted(await self.names(tenant)))

@@ -1,19 +1,28 @@
 """A model's files decide its builder and its name."""
 
 import json
+import os
 import zipfile
+from argparse import Namespace
+from pathlib import Path
 
 import numpy as np
 import onnx
 import pytest
+import torch
 import typer
 from tests.support import onnx_graphs as graphs
 
 from zoofleet._catalog import ModelName
+from zoofleet._catalog.custom import Choices, CustomConfig, Preprocessing
+from zoofleet._catalog.file_names import FileName
 from zoofleet._cli.model_arguments import is_source
+from zoofleet._model_files.checkpoints import fetch_checkpoint
 from zoofleet._model_files.identify import identify
+from zoofleet._model_files.onnx_models import Description, fetch_onnx
 from zoofleet._outputs.updates.identity import unversioned
-from zoofleet.errors import InvalidArgumentError
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, NotFoundError
+from zoofleet.models._custom import fit
 
 TIMM = {"input_size": [3, 224, 224], "mean": [0.5] * 3, "std": [0.5] * 3}
 
@@ -92,3 +101,95 @@ def test_a_name_wins_over_a_folder_and_a_missing_file_is_named(tmp_path):
         is_source("timm/resnet18.a1_in1k")
     with pytest.raises(typer.BadParameter, match=r"no model file or folder 'best\.pt'"):
         is_source("best.pt")
+
+
+def save_yolo(path):
+    model = onnx.load_from_string(graphs.yolo())
+    metadata = {"task": "detect", "imgsz": "[64, 64]", "stride": "32", "end2end": "False", "names": "{0: 'a', 1: 'b'}"}
+    onnx.helper.set_model_props(model, metadata)
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    onnx.save(model, path)
+
+
+@pytest.mark.parametrize("path", ["runs/detect/train/weights/best.onnx", "checkpoint-500/model.onnx", "model.onnx"])
+def test_a_name_tells_the_location_however_it_is_written(found, tmp_path, path):
+    for project in ("shop", "farm"):
+        save_yolo(f"{project}/{path}")
+    shop, farm = found(f"shop/{path}").name, found(f"farm/{path}").name
+    assert "shop" in shop and "farm" in farm
+    assert found(tmp_path / "shop" / path).name == found(f"farm/../shop/{path}").name == shop
+    Path("link").symlink_to("shop")
+    names = (shop, found(f"link/{path}").name, found(Path("shop", path).parent).name)
+    assert len({FileName.parse(f"onnx_detector@{name}").place for name in names}) == 1
+
+
+@pytest.mark.parametrize(("export", "weights"), [("model.onnx", "model.safetensors"), ("best.onnx", "best.pt")])
+def test_a_stale_export_is_not_chosen(found, tmp_path, export, weights):
+    save_yolo(f"run/{export}")
+    Path("run/config.json").write_text('{"model_type": "resnet"}')
+    Path("run", weights).write_bytes(b"retrained")
+    os.utime(f"run/{export}", (100, 100))
+    message = f"run/{weights} is newer than run/{export}"
+    with pytest.raises(InvalidArgumentError, match=message):
+        found("run")
+    with pytest.raises(InvalidArgumentError, match=message):
+        fetch_onnx(ModelName.parse("onnx_detector@mine"), "run", Description(), tmp_path, None)
+    assert f"{weights} is newer" in found(f"run/{export}").notes[0]
+    if weights == "model.safetensors":
+        assert found(f"run/{weights}").can_export
+    os.utime(f"run/{weights}", (0, 0))
+    Path("run/optimizer.pt").touch()
+    assert found("run").file == f"run/{export}"
+    assert found("run").notes == (f"chose {export}; the folder also has {weights}",)
+
+
+def test_a_trainers_folder_names_its_checkpoints(found, tmp_path):
+    (tmp_path / "trainer").mkdir()
+    for step in (500, 1000):
+        save(tmp_path / f"trainer/checkpoint-{step}", {"model_type": "resnet"})
+    with pytest.raises(NotFoundError, match=r"^cannot read trainer: it has no model.*checkpoint-1000, checkpoint-500"):
+        found("trainer")
+    os.utime(save(tmp_path / "trainer", {"model_type": "resnet"}) / "model.safetensors", (0, 0))
+    with pytest.raises(InvalidArgumentError, match=r"00/model\.safetensors is newer"):
+        found("trainer")
+
+
+def save_training(arch, **arguments):
+    unset = {"img_size": None, "input_size": None, "crop_pct": None, "mean": None, "std": None, "interpolation": ""}
+    state = {"fc.weight": torch.zeros(3, 2)}
+    saved = {"arch": arch, "args": Namespace(**unset | arguments), "state_dict": state, "state_dict_ema": state}
+    torch.save(saved, "model_best.pth.tar")
+    return "model_best.pth.tar"
+
+
+IMAGENET = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+
+
+@pytest.mark.parametrize(
+    ("arch", "arguments", "expected"),
+    [
+        ("resnet18", {"img_size": 160}, Preprocessing(160, 168, None, *IMAGENET, "bicubic")),
+        ("resnet18.tv_in1k", {}, Preprocessing(224, 256, None, *IMAGENET, "bilinear")),
+        (
+            "resnet18",
+            {"input_size": [3, 96, 96], "crop_pct": 0.5, "mean": [0.5], "std": [0.2], "interpolation": "bilinear"},
+            Preprocessing(96, 192, None, (0.5,), (0.2,), "bilinear"),
+        ),
+    ],
+)
+def test_the_arguments_of_timms_training_are_followed(found, tmp_path, arch, arguments, expected):
+    path = save_training(arch, **arguments)
+    assert found(path).builder == "resnet18" and "--select state_dict_ema" in found(path).notes[0]
+    assert fetch_checkpoint(path, tmp_path, None).preprocessing == expected
+
+
+@pytest.mark.parametrize(("arch", "arguments"), [("efficientnet_b0", {}), ("resnet18", {"gp": "max"})])
+def test_a_timm_model_that_the_zoo_lacks_names_its_export(found, arch, arguments):
+    with pytest.raises(InvalidArgumentError, match=f"{arch}.*save_for_hf"):
+        found(save_training(arch, **arguments))
+
+
+def test_a_state_dict_of_timms_efficientnet_names_its_export():
+    state = {"conv_stem.weight": torch.zeros(32, 3, 3, 3), "classifier.weight": torch.zeros(3, 1280)}
+    with pytest.raises(InvalidWeightsError, match=r"no other builder.*save_for_hf"):
+        fit("efficientnet_b0", state, CustomConfig("acme", ""), Choices())

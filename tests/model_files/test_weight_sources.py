@@ -3,6 +3,7 @@
 import functools
 import json
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -13,7 +14,7 @@ import pytest
 from zoofleet._catalog.custom import CustomConfig, Preprocessing
 from zoofleet._model_files.checkpoints import fetch_checkpoint, open_source
 from zoofleet._model_files.label_files import read_labels
-from zoofleet._model_files.timm_config import _described
+from zoofleet._model_files.timm_config import from_config
 from zoofleet.errors import InvalidArgumentError, WeightsUnavailableError
 from zoofleet.worker.runtime.weights.labels import with_labels
 
@@ -92,7 +93,7 @@ def test_a_timm_config_gives_the_preprocessing(tmp_path):
         "interpolation": "bicubic",
     }
     config = {"num_classes": 1000, "pretrained_cfg": timm}
-    own, tuned = (_described(tmp_path, f"{owner}/resnet50.a1_in1k", config) for owner in ("timm", "acme"))
+    own, tuned = (from_config(tmp_path, f"{owner}/resnet50.a1_in1k", config) for owner in ("timm", "acme"))
     assert own.preprocessing == tuned.preprocessing == Preprocessing(224, 235, None, (0.5,) * 3, (0.25,) * 3, "bicubic")
     assert (own.labels.names[0], tuned.labels.names) == ("tench", ())
 
@@ -109,7 +110,7 @@ def test_a_timm_config_gives_the_preprocessing(tmp_path):
 )
 def test_a_timm_config_that_cannot_be_followed_is_refused(config, timm, message, tmp_path):
     timm = {"input_size": [3, 64, 64], "mean": [0.5] * 3, "std": [0.5] * 3} | timm
-    checkpoint = _described(tmp_path, "acme/mine", {"architecture": "resnet18", "pretrained_cfg": timm} | config)
+    checkpoint = from_config(tmp_path, "acme/mine", {"architecture": "resnet18", "pretrained_cfg": timm} | config)
     with pytest.raises(InvalidArgumentError, match=message):
         checkpoint.check_builder("resnet18") if "architecture" in config else checkpoint.overridden(Preprocessing())
 
@@ -181,3 +182,33 @@ def test_a_revision_of_the_hub_may_have_slashes(monkeypatch, tmp_path, place, re
     monkeypatch.setattr("huggingface_hub.list_repo_files", lambda repo, revision: [repo, revision])
     with open_source(f"hf://acme/mine{place}", tmp_path, None) as source:
         assert (source.files(), source.name) == (["acme/mine", revision], file)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_offline", [True, False])
+def test_a_cached_model_needs_no_hub(is_offline, tmp_path):
+    pytest.importorskip("huggingface_hub")
+    for owner in ("timm", "acme", "partial"):
+        repo = tmp_path / f"hub/models--{owner}--resnet18.a1_in1k"
+        (snapshot := repo / "snapshots" / ("a" * 40)).mkdir(parents=True)
+        (repo / "refs").mkdir()
+        (repo / "refs/main").write_text("a" * 40)
+        (snapshot / "model.safetensors").write_bytes(b"weights")
+        if owner == "acme":
+            (snapshot / "config.json").write_text('{"model_type": "resnet"}')
+    script = (
+        "import pathlib, time; time.sleep = None\n"  # a retry fails
+        "from zoofleet._model_files.identify import identify\n"
+        "for owner in ('timm', 'acme', 'partial'):\n"
+        "    print(identify(f'hf://{owner}/resnet18.a1_in1k', pathlib.Path(), None))"
+    )
+    with socket.socket() as mirror:  # it refuses connections
+        mirror.bind(("127.0.0.1", 0))
+        env = {key: value for key, value in os.environ.items() if not key.startswith("HF_")}
+        env |= {"HF_ENDPOINT": f"http://127.0.0.1:{mirror.getsockname()[1]}", "HF_HOME": str(tmp_path)}
+        env["HF_HUB_OFFLINE"] = str(int(is_offline))
+        command = [sys.executable, "-c", script]
+        run = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "its cache lacks config.json" in run.stderr
+    timm, acme = run.stdout.splitlines()
+    assert "--timm-" in timm and "builder='resnet18'" in timm and "--acme-" in acme and "cached copy" in acme

@@ -22,6 +22,7 @@ __all__ = [
     "MAX_CALIBRATION_IMAGES",
     "MAX_CATEGORIES",
     "MIN_CALIBRATION_IMAGES",
+    "TIMM_EXPORT",
     "Choices",
     "CustomConfig",
     "Preprocessing",
@@ -39,6 +40,12 @@ uint8 tensor `graph`, and 5 adds conventions, resize modes and interpolations fo
 
 LINEAR_HEAD: Final = "linear_head"
 """The key in `CustomConfig.arguments` of a model whose whole classifier is one linear layer."""
+
+TIMM_EXPORT: Final = (
+    "load it in timm, call timm.models.save_for_hf(model, 'FOLDER', safe_serialization=True), and pass -m FOLDER, "
+    "which exports it to ONNX"
+)
+"""The remedy for a checkpoint of timm that fits no builder."""
 
 MAX_CATEGORIES: Final = 50_000
 MIN_CALIBRATION_IMAGES: Final = 8

@@ -46,6 +46,7 @@ def model_name(context: typer.Context, text: str) -> str:
     with connect(reach(context)) as client, download_bars() as bars:
         weights = client.add_model(text, tenant=context.params.get("tenant", ""), on_progress=Stages(bars).show)
     stderr().print(f"[dim]Model: {escape(weights.model)}[/]", soft_wrap=True)
+    stderr().print(f"[dim]File: {escape(weights.file)}[/]", soft_wrap=True)
     for note in weights.notes:
         stderr().print(f"  {escape(note)}", soft_wrap=True)
     return weights.model

@@ -206,6 +206,7 @@ def submit(
     from zoofleet import Manifest
     from zoofleet._cli.delta_output import with_prune_scope
     from zoofleet._cli.inputs import are_clips, choose
+    from zoofleet._cli.output_models import named_for_output
     from zoofleet._cli.results.copies import can_write
     from zoofleet._cli.results.destination import Destination
     from zoofleet._cli.running import run_submission
@@ -227,6 +228,7 @@ def submit(
     ends_at = deadline_at(deadline) if deadline else None
     earlier = [path for each in skip_done or () for path in local_outputs(str(_local_path(each)))]
     merges = is_among(folder, earlier)
+    tasks = named_for_output(context, tasks, destination, merges=merges)
     outputs = [folder, *earlier, *([_local_path(output_uri)] if output_uri else [])]
     found = choose(paths or (), manifest, tasks, outputs, sampled=bool(recording or given_of(options, VIDEO_OPTIONS)))
     if found.manifest_has_videos and annotate:

@@ -319,6 +319,7 @@ def print_weights(weights: CustomWeights) -> None:
         ("scores", weights.activation),
         ("ids", _names([str(each) if each >= 0 else "-" for each in weights.category_ids], len(weights.category_ids))),
         ("file", f"{gib(weights.size_bytes)}, added {weights.create_time:%Y-%m-%d %H:%M} UTC"),
+        ("source", weights.file),
         *_quantization_rows(weights),
         *(("note", note) for note in weights.notes),
     ):

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import quote
@@ -37,7 +38,7 @@ class AnnotatedOutput:
     def entries(self) -> Iterator[Entry]:
         """Yield the results. Those that were not annotated count as errors."""
         videos = WholeVideos(in_order=True)
-        with _open(str(self.folder / RESULTS_FILE)) as file:
+        with open_local(str(self.folder / RESULTS_FILE)) as file:
             for line in file:
                 is_drawn = b'"annotated":' in line or b'"annotation_error":' in line
                 with suppress(ValueError):  # a line that is no result makes nothing done
@@ -111,14 +112,16 @@ def read_done(paths: Sequence[Path | AnnotatedOutput], tasks: Sequence[vision_pb
 def _entries_in(path: Path | AnnotatedOutput) -> Iterator[EntryBlock]:
     if isinstance(path, AnnotatedOutput):
         return in_blocks(path.entries())
-
-    def list_files(pattern: str) -> list[str]:
-        return list(map(slashed, glob.glob(pattern, root_dir=path)))  # noqa: PTH207
-
-    return read_output(slashed(path), _open, repr(str(path)), lister=list_files)
+    return read_output(slashed(path), open_local, repr(str(path)), lister=partial(list_local, path))
 
 
-def _open(path: str) -> BinaryIO:
+def list_local(folder: Path, pattern: str) -> list[str]:
+    """List the files of a local output, as a `Lister` does."""
+    return list(map(slashed, glob.glob(pattern, root_dir=folder)))  # noqa: PTH207
+
+
+def open_local(path: str) -> BinaryIO:
+    """Open a file of a local output, as an `Opener` does."""
     try:
         return Path(path).open("rb")
     except (FileNotFoundError, NotADirectoryError):

@@ -20,7 +20,7 @@ from zoofleet._client.items import MediaSource, item_to_proto
 from zoofleet._client.retry import Backoff
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._model_files.checkpoints import fetch_checkpoint
-from zoofleet._model_files.identify import add_command, identify
+from zoofleet._model_files.identify import ModelFiles, add_command, identify
 from zoofleet._model_files.label_files import Categories, Labels, read_labels
 from zoofleet._model_files.onnx_models import Description, fetch_onnx
 from zoofleet._values.weights import (
@@ -76,10 +76,10 @@ class WeightsCalls(Connection):
     ) -> CustomWeights:
         """Add a model under a name derived from its files, unless the cluster has it. Use the result's `model`.
 
-        The name is the file's, followed by a hash of its content. In an output, the results of a changed file replace
-        those of earlier versions. A model of transformers, or one of timm that the zoo has no builder for, is exported
-        first, which needs that library. To choose the name or any setting, use `add_weights`, whose errors this
-        raises too.
+        The name has the file's name, its folders, and hashes of its location and content. In an output, the results of
+        a changed file replace those of its earlier versions. A model of transformers, or one of timm that the zoo has
+        no builder for, is exported first, which needs that library. To choose the name or any setting, use
+        `add_weights`, whose errors this raises too.
 
         Args:
             source: an ONNX file, a model's folder, `hf://OWNER/REPO`, or another URI of `add_weights`.
@@ -87,37 +87,44 @@ class WeightsCalls(Connection):
             on_progress: as in `add_weights`, with the further stage `exporting`.
 
         Raises:
-            InvalidArgumentError: the files do not say how to run the model. Nothing was uploaded.
+            InvalidArgumentError: the files do not say how to run the model, or a folder has a newer model file than
+                the one that would be chosen. Nothing was uploaded.
             FailedPreconditionError: the model must be exported, and its library is not installed.
         """
-        from zoofleet._model_files.export import export_model
-
         location, report = os.fspath(source), on_progress or (lambda *_: None)
         with tempfile.TemporaryDirectory(prefix="zoofleet-") as temporary:
             folder = Path(temporary)
             found = await asyncio.to_thread(identify, location, folder, partial(report, "downloading"))
-            async for each in self.list_weights(tenant=tenant):
-                if each.model.partition("@")[2] == found.name:
-                    return await self.get_weights(each.model, tenant=tenant)
-            add = partial(self.add_weights, tenant=tenant, on_progress=on_progress)
-            if found.builder:
-                try:
-                    return await add(f"{found.builder}@{found.name}", location)
-                except InvalidWeightsError:  # timm lays out some architectures differently from the zoo
-                    if not found.can_export:
-                        raise
-                except InvalidArgumentError as error:
-                    command = add_command(location, f"{found.builder}@NAME")
-                    raise InvalidArgumentError(f"{error}. Options go with: {command}", error.field) from None
-            report("exporting", 0, None)
+            weights = await self._get_or_add(found, location, folder, tenant, report)
+        return dataclasses.replace(weights, file=found.file, notes=tuple(dict.fromkeys((*found.notes, *weights.notes))))
+
+    async def _get_or_add(
+        self, found: ModelFiles, location: str, folder: Path, tenant: str, report: _Progress
+    ) -> CustomWeights:
+        from zoofleet._model_files.export import export_model
+
+        async for each in self.list_weights(tenant=tenant):
+            if each.model.partition("@")[2] == found.name:
+                return await self.get_weights(each.model, tenant=tenant)
+        add = partial(self.add_weights, tenant=tenant, on_progress=report)
+        if found.builder:
             try:
-                builder = await asyncio.to_thread(export_model, location, folder / "export")
-            except FailedPreconditionError as error:
-                raise FailedPreconditionError(
-                    f"{error}; or, where they are installed, run this and use FOLDER as the model: "
-                    f"zoofleet models export {shlex.quote(location)} FOLDER"
-                ) from None
-            return await add(f"{builder}@{found.name}", folder / "export")
+                return await add(f"{found.builder}@{found.name}", location)
+            except InvalidWeightsError:  # timm lays out some architectures differently from the zoo
+                if not found.can_export:
+                    raise
+            except InvalidArgumentError as error:
+                command = add_command(location, f"{found.builder}@NAME")
+                raise InvalidArgumentError(f"{error}. Options go with: {command}", error.field) from None
+        report("exporting", 0, None)
+        try:
+            builder = await asyncio.to_thread(export_model, location, folder / "export")
+        except FailedPreconditionError as error:
+            raise FailedPreconditionError(
+                f"{error}; or, where they are installed, run this and use FOLDER as the model: "
+                f"zoofleet models export {shlex.quote(location)} FOLDER"
+            ) from None
+        return await add(f"{builder}@{found.name}", folder / "export")
 
     async def add_weights(
         self,

@@ -15,14 +15,23 @@ import tarfile
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final, TypeAlias
 from urllib.parse import quote, unquote, urlsplit
 
 from zoofleet._catalog import download
+from zoofleet._model_files.candidates import (
+    CHECKPOINT_SUFFIXES,
+    SHARD,
+    candidates,
+    check_choice,
+    stale_export_notes,
+    trainer_checkpoints,
+)
 from zoofleet._model_files.timm_config import Checkpoint, described
+from zoofleet._model_files.timm_training import with_training_arguments
 from zoofleet._portable import path_of
 from zoofleet._storage.schemes import BUCKETS
 from zoofleet.errors import (
@@ -42,8 +51,6 @@ _HUB: Final = re.compile(
 )
 _USUAL_FILES: Final = ("model.safetensors", "pytorch_model.bin")
 _INDEX: Final = ".index.json"
-_SHARD: Final = re.compile(r"-(\d{5})-of-(\d{5})(\.\w+)$")
-_SUFFIXES: Final = (".safetensors", ".pth", ".pt", ".ckpt", ".bin")
 _BUCKET_EXTRAS: Final = {scheme: extra for scheme, extra in BUCKETS.items() if scheme != "memory"}
 
 _Fetch: TypeAlias = Callable[[str], Path | None]
@@ -58,12 +65,26 @@ class Source:
         name: the path within it that the user named. Empty if they named the whole.
         fetch: returns a local copy of a file by its path within it, or None if there is none.
         files: lists those paths. Empty for a URL or a bucket.
+        is_local: whether `origin` is a path.
+        snapshot: the folder in the Hub's cache that is read because the Hub cannot be reached; otherwise None.
     """
 
     origin: str
     name: str
     fetch: _Fetch
     files: Callable[[], list[str]]
+    is_local: bool = False
+    snapshot: Path | None = None
+
+    def notes_on(self, chosen: str, suffixes: tuple[str, ...]) -> tuple[str, ...]:
+        """Return what the user should know about the file that is read. Raises as `check_choice`."""
+        if self.snapshot:
+            return ("the Hub cannot be reached, so its cached copy is used",)
+        if not self.is_local:
+            return ()
+        if not self.name:
+            return check_choice(Path(self.origin), chosen, suffixes)
+        return stale_export_notes(Path(self.origin, chosen)) if chosen.endswith(".onnx") else ()
 
 
 def fetch_checkpoint(source: str | os.PathLike[str], folder: Path, report: download.Report) -> Checkpoint:
@@ -80,16 +101,19 @@ def fetch_checkpoint(source: str | os.PathLike[str], folder: Path, report: downl
         InvalidArgumentError: the URI is not accepted.
         FailedPreconditionError: the package for its scheme is not installed.
     """
-    text = os.fspath(source)
+    return with_training_arguments(_fetch(os.fspath(source), folder, report))
+
+
+def _fetch(text: str, folder: Path, report: download.Report) -> Checkpoint:
     scheme = _scheme(text)
     if scheme == "hf":
-        with _hub(text) as repo:
+        with _hub(text, folder) as repo:
             check_exported(repo)
             path, config = _locate(repo.name, repo.fetch, repo.files, folder)
-        return described(path, repo.origin, config)
+            return _with_notes(described(path, repo.origin, config), repo)
     if scheme in ("", "file"):
         return _from_disk(_local_path(text), folder)
-    if _SHARD.search(name := urlsplit(text).path) or name.endswith(_INDEX):
+    if SHARD.search(name := urlsplit(text).path) or name.endswith(_INDEX):
         raise InvalidArgumentError(
             f"{name[-200:]!r} is one of several parts of a checkpoint; download them all into a folder", "source"
         )
@@ -105,11 +129,13 @@ def open_source(source: str | os.PathLike[str], folder: Path, report: download.R
     text = os.fspath(source)
     scheme = _scheme(text)
     if scheme == "hf":
-        with _hub(text) as repo:
+        with _hub(text, folder) as repo:
             yield repo
         return
     try:
         yield _folder_of(_local_path(text)) if scheme in ("", "file") else _remote_folder(text, folder, report)
+    except ZoofleetError:
+        raise
     except LookupError as error:
         raise NotFoundError(f"cannot read {text.partition('?')[0][:200]}: {error}") from None
 
@@ -185,6 +211,7 @@ def _folder_of(path: Path) -> Source:
         name,
         lambda each: root / each if (root / each).is_file() else None,
         lambda: sorted(each.name for each in root.iterdir()),
+        is_local=True,
     )
 
 
@@ -204,7 +231,7 @@ def _from_bucket(uri: str, scheme: str, path: Path) -> Path:
 
 
 @contextmanager
-def _hub(uri: str) -> Iterator[Source]:
+def _hub(uri: str, folder: Path) -> Iterator[Source]:
     match = _HUB.fullmatch(uri)
     if match is None:
         raise InvalidArgumentError(f"source is {uri[:200]!r}; accepted: hf://OWNER/REPO[@REVISION][/FILE]", "source")
@@ -212,6 +239,8 @@ def _hub(uri: str) -> Iterator[Source]:
     try:
         import huggingface_hub
         from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
+
+        from zoofleet._model_files.hub_cache import CachedRepository
     except ImportError:
         raise FailedPreconditionError("hf:// needs huggingface_hub: pip install '.[huggingface]'") from None
     repo, revision = match["repo"], match["revision"] and unquote(match["revision"])
@@ -232,7 +261,11 @@ def _hub(uri: str) -> Iterator[Source]:
         return huggingface_hub.list_repo_files(repo, revision=revision)
 
     try:
-        yield Source(repo, match["file"] or "", fetch, files)
+        name = match["file"] or ""
+        if cached := CachedRepository.if_offline(repo, revision, name, folder):
+            yield Source(repo, name, cached.fetch, cached.files, snapshot=cached.snapshot)
+        else:
+            yield Source(repo, name, fetch, files)
     except ZoofleetError:
         raise
     except Exception as error:  # noqa: BLE001 - the errors of the hub and of its HTTP client share no class
@@ -254,7 +287,37 @@ def _from_disk(path: Path, folder: Path) -> Checkpoint:
     if config and name and not name.startswith(("model.safetensors", "model-", "pytorch_model")):
         note = f"{config} was not read, because it may describe another file than {name}"
         return Checkpoint(found, notes=(note,))
-    return described(found, source.origin, config)
+    return _with_notes(described(found, source.origin, config), source)
+
+
+def _with_notes(checkpoint: Checkpoint, source: Source) -> Checkpoint:
+    notes = source.notes_on(checkpoint_name(source), CHECKPOINT_SUFFIXES)
+    return replace(checkpoint, notes=(*notes, *checkpoint.notes))
+
+
+def checkpoint_name(source: Source) -> str:
+    """Return the path of a source's checkpoint within it. Raises LookupError, as `open_source` expects."""
+    return source.name or _only_checkpoint(source.fetch, source.files)
+
+
+def as_whole(source: Source) -> Source:
+    """Return the folder or repository of a file if its library would load that file from it, or else the source."""
+    whole = replace(source, name="")
+    if source.name in _USUAL_FILES and "://" not in source.origin and library_of(whole):
+        return whole if checkpoint_name(whole) == source.name else source
+    return source
+
+
+def _only_checkpoint(fetch: _Fetch, files: Callable[[], list[str]]) -> str:
+    if name := next((each for each in _USUAL_FILES if fetch(each)), ""):
+        return name
+    names = files()
+    found = candidates(names, CHECKPOINT_SUFFIXES)
+    if not found and (folders := trainer_checkpoints(names)):
+        raise LookupError(f"it has no model of its own; name one of its subfolders: {', '.join(folders[:10])}")
+    if len(found) != 1:
+        raise LookupError(f"it has the checkpoints {found[:10]}; accepted: exactly one, or the name of a file")
+    return found[0]
 
 
 def locate(source: Source, folder: Path) -> Path:
@@ -281,17 +344,12 @@ def _locate(name: str, fetch: _Fetch, files: Callable[[], list[str]], folder: Pa
             raise LookupError(f"it has no file {each!r:.200}")
         return path
 
-    name = name or next((each for each in _USUAL_FILES if fetch(each)), "")
-    if not name:
-        found = sorted({_SHARD.sub(r"-00001-of-\2\3", each) for each in files() if each.endswith(_SUFFIXES)})
-        if len(found) != 1:
-            raise LookupError(f"it has the checkpoints {found[:10]}; accepted: exactly one, or the name of a file")
-        name = found[0]
+    name = name or _only_checkpoint(fetch, files)
     path, parent = required(name), posixpath.dirname(name)
     shards = []
     if name.endswith(_INDEX):
         shards = [posixpath.join(parent, each) for each in _shards_of(path)]
-    elif match := _SHARD.search(name):
+    elif match := SHARD.search(name):
         stem, count = name[: match.start()], match[2]
         shards = [f"{stem}-{number:05}-of-{count}{match[3]}" for number in range(1, int(count) + 1)]
     if shards:

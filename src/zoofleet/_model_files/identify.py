@@ -1,26 +1,42 @@
-"""Tells from a model's files how to add it, and derives its name from their content."""
+"""Tells from a model's files how to add it, and derives its name from their location and content."""
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import os
 import posixpath
 import re
 import shlex
+import tempfile
 import zipfile
+from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
 from zoofleet._catalog import download
-from zoofleet._model_files.checkpoints import Source, fetch_checkpoint, library_of, locate, open_source
-from zoofleet._model_files.onnx_models import has_onnx, identify_onnx
+from zoofleet._catalog.custom import TIMM_EXPORT
+from zoofleet._catalog.file_names import FileName
+from zoofleet._model_files.candidates import MODEL_SUFFIXES
+from zoofleet._model_files.checkpoints import (
+    Source,
+    as_whole,
+    checkpoint_name,
+    fetch_checkpoint,
+    library_of,
+    locate,
+    open_source,
+)
+from zoofleet._model_files.onnx_models import has_onnx, identify_onnx, onnx_name
 from zoofleet._wire.sources import uri_name
-from zoofleet.errors import InvalidArgumentError
+from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
 _CONFIGS: Final = ("config.json", "preprocessor_config.json", "processor_config.json")
 _GENERIC_STEMS: Final = ("", "model", "pytorch_model")
+_MAIN_FILE: Final = re.compile(r"(/onnx)?/(pytorch_)?model(-\d+-of-\d+)?\.(onnx|safetensors|bin)$")
+"""The forms of the one model that a folder stands for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,11 +47,15 @@ class ModelFiles:
         name: a name for custom weights, which changes with the content of any file that affects results.
         builder: the builder that fits them. Empty if the model must be exported first.
         can_export: whether `export_model` takes them.
+        file: the path or URI of the file with the weights.
+        notes: for the user, what else could have been chosen.
     """
 
     name: str
     builder: str
     can_export: bool
+    file: str = field(default="", compare=False)
+    notes: tuple[str, ...] = ()
 
 
 def identify(location: str, folder: Path, report: download.Report) -> ModelFiles:
@@ -45,24 +65,68 @@ def identify(location: str, folder: Path, report: download.Report) -> ModelFiles
         InvalidArgumentError: they do not say what the model is. The message has the commands to run instead.
     """
     with open_source(location, folder, report) as source:
-        if has_onnx(source):
-            path, builder, found = identify_onnx(source, folder)
-            if not builder:
-                builders = "onnx_classifier, onnx_detector, onnx_segmenter or onnx_tensors"
-                raise _undecided(location, f"what its outputs mean; BUILDER is {builders}")
-            files = [path, *filter(None, [found.proof])]
-            return ModelFiles(_name(source, files, repr(replace(found, notes=(), proof=None))), builder, False)
-        if library_of(source) == "transformers":
-            files = [locate(source, folder), *filter(None, map(source.fetch, _CONFIGS))]
-            return ModelFiles(_name(source, files, ""), "", True)
-        checkpoint = fetch_checkpoint(location, folder, report)
-        if not checkpoint.architecture:
-            raise _undecided(location, "its architecture; BUILDER is one of 'zoofleet models list'", checkpoint.path)
-        builder = "" if checkpoint.unsupported else checkpoint.builder
-        if source.name and not builder:
-            raise InvalidArgumentError(f"{source.name} must be exported; name its folder or repository", "source")
-        files = [checkpoint.path, *filter(None, [source.fetch(_CONFIGS[0])])]
-        return ModelFiles(_name(source, files, repr(checkpoint.labels.names)), builder, not source.name)
+        is_onnx = has_onnx(source)
+        chosen = onnx_name(source) if is_onnx else checkpoint_name(source)
+        if is_onnx:
+            found = _of_onnx(location, source, chosen, folder)
+        else:
+            found = _of_checkpoint(location, as_whole(source), chosen, folder, report)
+        notes = source.notes_on(chosen, MODEL_SUFFIXES)
+    if source.is_local:
+        file = str(Path(source.origin, chosen))
+    else:
+        file = uri_name(location) if source.name else f"{location.rstrip('/')}/{chosen}"
+    return replace(found, file=file, notes=(*notes, *found.notes))
+
+
+def neighbor_versions(location: str) -> Iterator[str]:
+    """Yield the `FileName.version` of the models whose paths differ from a local one in the name of one folder."""
+    if not os.path.exists(location):  # noqa: PTH110 - it takes any text
+        return
+    parts = Path(os.path.abspath(location)).parts  # noqa: PTH100 - resolves `..`
+    for depth in reversed(range(1, len(parts) - 1)):
+        pattern = Path(*map(glob.escape, parts[:depth]), "*", *map(glob.escape, parts[depth + 1 :]))
+        for path in glob.iglob(str(pattern)):  # noqa: PTH207 - it passes over folders that cannot be read
+            with suppress(ZoofleetError, OSError), tempfile.TemporaryDirectory(prefix="zoofleet-") as folder:
+                yield identify(path, Path(folder), lambda *_: None).name.rpartition("--")[2]
+
+
+def _of_onnx(location: str, source: Source, chosen: str, folder: Path) -> ModelFiles:
+    path, builder, found = identify_onnx(source, folder)
+    if not builder:
+        source.notes_on(chosen, MODEL_SUFFIXES)  # a newer file is the more useful error
+        builders = "onnx_classifier, onnx_detector, onnx_segmenter or onnx_tensors"
+        raise _undecided(location, f"what its outputs mean; BUILDER is {builders}")
+    files = [path, *filter(None, [found.proof])]
+    return ModelFiles(
+        _name(location, source, chosen, files, repr(replace(found, notes=(), proof=None))), builder, False
+    )
+
+
+def _of_checkpoint(location: str, source: Source, chosen: str, folder: Path, report: download.Report) -> ModelFiles:
+    if library_of(source) == "transformers":
+        files = [locate(source, folder), *filter(None, map(source.fetch, _CONFIGS))]
+        return ModelFiles(_name(location, source, chosen, files, ""), "", True)
+    checkpoint = fetch_checkpoint(location, folder, report)
+    builder = "" if checkpoint.unsupported else checkpoint.builder
+    if checkpoint.trained_as and not builder:
+        changes = f" with {checkpoint.unsupported!r:.200}" if checkpoint.unsupported else ""
+        raise InvalidArgumentError(
+            f"the zoo does not have timm's {checkpoint.trained_as!r:.80}{changes}; {TIMM_EXPORT}. Before saving, put "
+            "the input size and any other preprocessing that you trained with into model.pretrained_cfg",
+            "source",
+        )
+    if not checkpoint.architecture:
+        raise _undecided(location, "its architecture; BUILDER is one of 'zoofleet models list'", checkpoint.path)
+    if source.name and not builder:
+        raise InvalidArgumentError(f"{source.name} must be exported; name its folder or repository", "source")
+    files = [checkpoint.path, *filter(None, [source.fetch(_CONFIGS[0])])]
+    notes = []
+    if checkpoint.has_ema:
+        command = add_command(location, f"{builder}@NAME")
+        notes.append(f"the plain weights are used; for the averaged ones, run: {command} --select state_dict_ema")
+    name = _name(location, source, chosen, files, repr(checkpoint.labels.names))
+    return ModelFiles(name, builder, not (source.name or checkpoint.trained_as), notes=tuple(notes))
 
 
 def add_command(location: str, model: str = "BUILDER@NAME") -> str:
@@ -90,14 +154,22 @@ def _is_of_ultralytics(path: Path) -> bool:
     return False
 
 
-def _name(source: Source, files: list[Path], description: str) -> str:
+def _name(location: str, source: Source, chosen: str, files: list[Path], description: str) -> str:
     digest = hashlib.sha256(description.encode())
     for path in files:
         with path.open("rb") as file:
             digest.update(hashlib.file_digest(file, "sha256").digest())
     stem = posixpath.splitext(posixpath.basename(source.name))[0]
-    stem = Path(os.path.abspath(source.origin)).name if stem in _GENERIC_STEMS else stem  # noqa: PTH100 - resolves `..`
-    slug = re.sub(r"[^a-z0-9._]+", "-", stem.lower())[:42].strip("-._") or "model"
-    if not stem.isascii() or len(stem) > 42:  # other files must not look like versions of this one
-        slug += f"-{hashlib.sha256(os.fsencode(stem)).hexdigest()[:6]}"
-    return f"{slug}--{digest.hexdigest()[:12]}"
+    if source.is_local:  # as for items, only links to folders are resolved
+        origin = Path(os.path.realpath(source.origin)).as_posix()
+    else:
+        origin = uri_name(source.origin) if "://" in source.origin else f"hf://{source.origin}"
+    folders = origin.rpartition("://")[2].split("/")
+    if stem in _GENERIC_STEMS:
+        stem = Path(os.path.abspath(source.origin)).name  # noqa: PTH100 - resolves `..`
+        folders.pop()
+    folders += source.name.split("/")[:-1]
+    place = _MAIN_FILE.sub("", f"{origin}/{chosen}")
+    if location.startswith(("http://", "https://")):  # a query may select the model, but its signature expires
+        place = uri_name(location, item_id=chosen)
+    return FileName.of(stem, folders, place, digest.hexdigest()[:12]).weights

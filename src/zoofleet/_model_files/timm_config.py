@@ -13,7 +13,7 @@ from zoofleet._catalog.custom import Preprocessing
 from zoofleet._model_files.label_files import Labels, read_labels
 from zoofleet.errors import InvalidArgumentError
 
-__all__ = ["Checkpoint", "described"]
+__all__ = ["Checkpoint", "described", "from_config"]
 
 _ALIASES: Final = re.compile(r"^(tv|ssl|swsl|ig|gluon|tf|adv)_|_v1b$|\..*")
 """Parts of timm's model names that tell only where the weights come from."""
@@ -33,6 +33,9 @@ class Checkpoint:
         architecture: timm's name for its model. Empty if unknown.
         unsupported: the fields of its config that Zoofleet cannot follow, with their values.
         notes: for the user, which config was read.
+        origin: what has these settings, for errors.
+        trained_as: the model that timm's `train.py` has saved in the file. Empty for other files.
+        has_ema: whether such a file also has averaged weights.
     """
 
     path: Path
@@ -41,6 +44,9 @@ class Checkpoint:
     architecture: str = ""
     unsupported: dict[str, Any] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+    origin: str = "config.json"
+    trained_as: str = ""
+    has_ema: bool = False
 
     @property
     def builder(self) -> str:
@@ -53,7 +59,7 @@ class Checkpoint:
         if (name := _ALIASES.sub("", self.architecture)) not in ("", builder):
             hint = f"add it as {name}" if self.builder else "the zoo has no builder for it"
             raise InvalidArgumentError(
-                f"config.json has the architecture {self.architecture!r:.80}, not {builder}; {hint}", "model"
+                f"{self.origin} has the architecture {self.architecture!r:.80}, not {builder}; {hint}", "model"
             )
 
     def overridden(self, given: Preprocessing) -> Preprocessing:
@@ -67,7 +73,7 @@ class Checkpoint:
             option = {"crop_mode": "resize_mode", "input_size": "input_size"}.get(name)
             if option not in given.given():
                 advice = f"; --{option.replace('_', '-')} replaces it" if option else ""
-                raise InvalidArgumentError(f"config.json has {name} {value!r:.200}, which is not supported{advice}")
+                raise InvalidArgumentError(f"{self.origin} has {name} {value!r:.200}, which is not supported{advice}")
         if given.resize_mode == "squash" and not found.resize_mode:
             found = replace(found, resize_size=None)
         if given.input_size and found.input_size and found.resize_size:  # keep the source's crop ratio
@@ -82,12 +88,13 @@ def described(path: Path, repo: str, config: Path | None) -> Checkpoint:
         InvalidArgumentError: the config cannot be read.
     """
     try:
-        return _described(path, repo, json.loads(config.read_bytes())) if config else Checkpoint(path)
+        return from_config(path, repo, json.loads(config.read_bytes())) if config else Checkpoint(path)
     except (AttributeError, LookupError, OSError, TypeError, ValueError, ZeroDivisionError) as error:
         raise InvalidArgumentError(f"cannot read the config.json of {repo}: {error!r:.200}", "source") from None
 
 
-def _described(path: Path, repo: str, config: Any) -> Checkpoint:
+def from_config(path: Path, repo: str, config: Any) -> Checkpoint:
+    """Like `described`, for a parsed config. Raises built-in errors if it is malformed."""
     is_flat = isinstance(config, dict) and {"architecture", "input_size", "mean", "std"} <= config.keys()  # timm 0.6
     timm = config if is_flat else config.get("pretrained_cfg") if isinstance(config, dict) else None
     if timm is None:

@@ -59,7 +59,7 @@ class CustomWeights:
         categories: the class names by label. Empty in listings.
         keypoint_names: the keypoint names by index.
         preprocessing: how the preprocessing differs from that of `like`.
-        notes: what the conversion inferred, renamed or skipped. Only `add_weights` and `quantize_model` set it.
+        notes: what the conversion inferred, renamed or skipped. Only the calls that add a model set it.
         quantization: the speed and agreement of an INT8 model. None for a float model.
         category_ids: for each label of a detector or segmentation model, its id in the file of categories, or -1 if it
             has none, like an added background. Empty if the ids are the labels or none were given, and in listings.
@@ -68,6 +68,7 @@ class CustomWeights:
         graph: what a worker found in an ONNX model. None for a checkpoint.
         memory_bytes: the memory of an ONNX model's process on the worker that added it. 0 for a checkpoint.
         item_milliseconds: the CPU time per image of an ONNX model on one thread of that worker. 0 for a checkpoint.
+        file: the path or URI of the file that `add_model` chose. Other calls leave it empty.
     """
 
     model: str
@@ -88,6 +89,7 @@ class CustomWeights:
     graph: OnnxGraph | None = None
     memory_bytes: int = 0
     item_milliseconds: float = 0.0
+    file: str = ""
 
     @classmethod
     def from_proto(cls, proto: models_pb2.CustomWeights) -> CustomWeights:

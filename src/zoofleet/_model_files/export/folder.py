@@ -14,7 +14,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from zoofleet._catalog.onnx_recipe import PROOF_FILE
-from zoofleet._model_files.checkpoints import Source, library_of, open_source
+from zoofleet._model_files.checkpoints import Source, as_whole, library_of, open_source
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, InvalidWeightsError, ZoofleetError
 
 __all__ = ["export_model"]
@@ -52,9 +52,12 @@ def export_model(source: str | os.PathLike[str], folder: str | os.PathLike[str])
         )
     with tempfile.TemporaryDirectory(prefix="zoofleet-") as temporary:
         staging = Path(temporary)
-        with open_source(text, staging, lambda *_: None) as files:
+        with open_source(text, staging, lambda *_: None) as named:
+            files = as_whole(named)
             config, card = _config(files), files.fetch("README.md")
-        revision = unquote(text.partition("@")[2].rstrip("/")) if text.startswith("hf://") else ""
+        revision = (
+            unquote(text.partition("@")[2].removesuffix(named.name).rstrip("/")) if text.startswith("hf://") else ""
+        )
         builder = _export(files, revision or None, config, staging)
         if card:  # it declares the license
             shutil.copyfile(card, staging / "README.md")

@@ -31,7 +31,8 @@ def from_timm(files: Source, revision: str | None, config: dict[str, Any], folde
     import timm
 
     hub = f"hf-hub:{files.origin}" + (f"@{revision}" if revision else "")
-    module = timm.create_model(f"local-dir:{files.origin}" if Path(files.origin).is_dir() else hub, pretrained=True)
+    local = files.origin if files.is_local else files.snapshot
+    module = timm.create_model(f"local-dir:{local}" if local else hub, pretrained=True)
     transform = timm.data.create_transform(**timm.data.resolve_model_data_config(module))
     mode = "L" if module.pretrained_cfg["input_size"][0] == 1 else "RGB"
     config = config | {"num_classes": module.num_classes}
@@ -68,12 +69,11 @@ def from_transformers(files: Source, revision: str | None, config: dict[str, Any
             "repository's own code is never run"
         )
     options: dict[str, Any] = {"revision": revision, "trust_remote_code": False}
+    location = str(files.snapshot or files.origin)
     # Only eager attention can be exported for every model, and the config could name a kernel to download.
-    module, loading = kind.from_pretrained(
-        files.origin, attn_implementation="eager", output_loading_info=True, **options
-    )
+    module, loading = kind.from_pretrained(location, attn_implementation="eager", output_loading_info=True, **options)
     module = module.float().eval()
-    processor = transformers.AutoImageProcessor.from_pretrained(files.origin, **options)
+    processor = transformers.AutoImageProcessor.from_pretrained(location, **options)
     module.config.save_pretrained(folder)
     processor.save_pretrained(folder)
     head = head_of(architecture)

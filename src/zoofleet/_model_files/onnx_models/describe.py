@@ -15,6 +15,7 @@ from typing import Any, Final
 from zoofleet._catalog import ONNX_BUILDERS, ModelName, download
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._catalog.onnx_recipe import CONVENTIONS, PROOF_FILE, WITHOUT_CLASSES, YOLO_CONVENTIONS, OnnxRecipe
+from zoofleet._model_files.candidates import MODEL_SUFFIXES
 from zoofleet._model_files.checkpoints import Source, check_exported, open_source
 from zoofleet._model_files.label_files import Labels
 from zoofleet._model_files.onnx_models.class_names import class_names
@@ -27,7 +28,7 @@ from zoofleet._model_files.onnx_models.ultralytics import from_ultralytics, is_u
 from zoofleet._model_files.timm_config import described
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ZoofleetError
 
-__all__ = ["fetch_onnx", "has_onnx", "identify_onnx"]
+__all__ = ["fetch_onnx", "has_onnx", "identify_onnx", "onnx_name"]
 
 _USUAL_FILES: Final = ("model.onnx", "onnx/model.onnx")
 _MAIN_FILE: Final = re.compile(r"(vision_)?model([_.-].*)?\.onnx")
@@ -56,7 +57,9 @@ def fetch_onnx(
     """
     with open_source(location, folder, report) as source:
         graph, found = _read(source, folder, given.recipe.outputs)
-    return graph.path, _completed(model, graph, found, given)
+        notes = source.notes_on(onnx_name(source), MODEL_SUFFIXES)
+    complete = _completed(model, graph, found, given)
+    return graph.path, replace(complete, notes=(*notes, *complete.notes))
 
 
 def has_onnx(source: Source) -> bool:
@@ -77,7 +80,7 @@ def identify_onnx(source: Source, folder: Path) -> tuple[Path, str, Description]
 
 def _read(source: Source, folder: Path, convention: str) -> tuple[Graph, Description]:
     try:
-        name = source.name or _only_file(source)
+        name = onnx_name(source)
         if (path := source.fetch(name)) is None:
             raise LookupError(f"it has no file {name!r:.200}")
         parent = posixpath.dirname(name)
@@ -89,8 +92,9 @@ def _read(source: Source, folder: Path, convention: str) -> tuple[Graph, Descrip
         raise InvalidArgumentError(f"cannot read {error.filename}: {error.strerror}", "source") from None
 
 
-def _only_file(source: Source) -> str:
-    if name := next((each for each in _USUAL_FILES if source.fetch(each)), ""):
+def onnx_name(source: Source) -> str:
+    """Return the path of a source's ONNX file within it. Raises LookupError, as `open_source` expects."""
+    if name := source.name or next((each for each in _USUAL_FILES if source.fetch(each)), ""):
         return name
     found = [each for each in source.files() if each.lower().endswith(".onnx") and not each.startswith("._")]
     if not found:

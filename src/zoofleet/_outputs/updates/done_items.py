@@ -14,6 +14,7 @@ import numpy as np
 from google.protobuf.message import Message
 from numpy.typing import NDArray
 
+from zoofleet._catalog.file_names import FileName
 from zoofleet._media.discovery import FileKind
 from zoofleet._outputs.updates.entry_blocks import EntryBlock
 from zoofleet._outputs.updates.identity import (
@@ -24,6 +25,7 @@ from zoofleet._outputs.updates.identity import (
     may_be_location,
     model_name_of,
     row_of,
+    unversioned,
     without_columns,
 )
 from zoofleet._outputs.updates.whole_videos import whole_results
@@ -83,8 +85,10 @@ class DoneItems:
         self._tasks = [(task_digest(task), model_name_of(task), task.model, _is_early(task)) for task in tasks]
         self._most_equal = max(Counter(map(model_name_of, tasks)).values(), default=1)
         self._fresh, self._by_name, self._sourced = _Hashes(), _Hashes(), _Hashes()
+        files = {task_digest(task): name for task in tasks if (name := FileName.parse(task.model_name))}
         for blocks in outputs:
-            self._add(blocks)
+            # The job of an update already has the output's names.
+            self._add(self._with_own_names(blocks, files) if files and not is_update else blocks)
         if not self._by_name.values and not any(task.model_name for task in tasks):
             self._sourced = _Hashes()
         for hashes in (self._fresh, self._by_name, self._sourced):
@@ -125,6 +129,19 @@ class DoneItems:
                 return None
             reason = _DONE_BY_NAME
         return reason
+
+    def _with_own_names(self, blocks: Iterable[EntryBlock], files: Mapping[str, FileName]) -> Iterator[EntryBlock]:
+        """Rename the results that the job's model files, given by task digest, have produced at another location."""
+        own = {named for _, named, _, _ in self._tasks}
+        first: dict[str, str] = {}  # by digest, because the results of two copies would count as repeated
+        for block in blocks:
+            pairs, names = list(zip(block.models, block.digests, strict=True)), {}
+            for model, digest in dict.fromkeys(pairs):
+                file = files.get(digest)
+                stored = FileName.parse(f"{model}--{file.version}") if file and model not in own else None
+                if file and stored and stored.is_copy(file) and first.setdefault(digest, model) == model:
+                    names[model, digest] = unversioned(str(file))
+            yield block._replace(models=[names.get(pair, pair[0]) for pair in pairs]) if names else block
 
     def _add(self, blocks: Iterable[EntryBlock]) -> None:
         identities, names, fresh = array("q"), array("q"), array("q")

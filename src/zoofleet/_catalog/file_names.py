@@ -1,0 +1,99 @@
+"""The names that `add_model` derives from a model's files. Outputs store them, so their form must never change."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+_NAME: Final = re.compile(
+    r"(?P<builder>\w+)@(?P<stem>.+?)(?:--(?:(?P<folders>.+)-)?(?P<place>(?:hf|[0-9a-f]{2})[0-9a-f]{6}))?"
+    r"--(?P<version>[0-9a-f]{12})"
+)
+_HUB: Final = "hf"
+_PLACE_DIGITS: Final = 8
+_READABLE_CHARACTERS: Final = 39
+"""What the hashes and their separators leave of a name's 63 characters."""
+
+_GENERIC_FOLDER: Final = re.compile(r"runs|detect|classify|segment|pose|obb|train|weights|onnx|checkpoints|models?|")
+
+
+@dataclass(frozen=True, slots=True)
+class FileName:
+    """A name such as `onnx_detector@best--shop-color-1a2b3c4d--0123456789ab`.
+
+    Attributes:
+        builder: the builder.
+        stem: the name of the file, folder or repository.
+        folders: the folders above it or its owner, for people.
+        place: a hash of its location. Empty, like `folders`, in a *short* name, which is the only form that 0.5 has.
+        version: a hash of its content.
+    """
+
+    builder: str
+    stem: str
+    folders: str
+    place: str
+    version: str
+
+    @classmethod
+    def parse(cls, model: str) -> FileName | None:
+        """Return the parts of a model's name, or None if it was not derived from files."""
+        match = _NAME.fullmatch(model)
+        return cls(**match.groupdict("")) if match else None
+
+    @classmethod
+    def of(cls, stem: str, folders: Sequence[str], location: str, version: str) -> FileName:
+        """Return a name without a builder. `folders` are outermost first, and `location` is absolute."""
+        slug = _slug(stem)[:42].strip("-._") or "model"
+        if not stem.isascii() or len(stem) > 42:  # as in short names
+            slug += f"-{_hash(stem)[:6]}"
+        slug = _shortened(slug)
+        telling = [name for each in folders if not _GENERIC_FOLDER.fullmatch(name := _slug(each).strip("-._"))]
+        width = max(_READABLE_CHARACTERS - len(slug) - 1, 0)
+        shown = "-".join(telling[-2:])
+        if len(shown) > width:
+            shown = telling[-1][:width].rstrip("-")
+        place = (_HUB if location.startswith("hf://") else "") + _hash(location)
+        return cls("", slug, shown, place[:_PLACE_DIGITS], version)
+
+    def __str__(self) -> str:
+        return f"{self.builder}@{self.weights}"
+
+    @property
+    def weights(self) -> str:
+        """The name without its builder."""
+        location = "-".join(filter(None, (self.folders, self.place)))
+        return "--".join(filter(None, (self.stem, location, self.version)))
+
+    @property
+    def is_from_hub(self) -> bool:
+        """Whether the files are a repository on the Hugging Face Hub."""
+        return self.place.startswith(_HUB)
+
+    def is_namesake(self, other: FileName) -> bool:
+        """Return whether two models have the same builder and file name."""
+        return (self.builder, _shortened(self.stem)) == (other.builder, _shortened(other.stem))
+
+    def is_copy(self, other: FileName) -> bool:
+        """Return whether two models differ at most in their location."""
+        return self.is_namesake(other) and self.version == other.version
+
+    def displaced(self) -> FileName:
+        """Return the name to use if another model has this one's location, as it can on another machine."""
+        return replace(self, place=_hash(self.place)[:_PLACE_DIGITS])
+
+
+def _slug(text: str) -> str:
+    return re.sub(r"[^a-z0-9._]+", "-", text.lower())
+
+
+def _shortened(stem: str) -> str:
+    return stem[:_READABLE_CHARACTERS].rstrip("-")
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(os.fsencode(text)).hexdigest()

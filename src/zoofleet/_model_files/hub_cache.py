@@ -1,0 +1,73 @@
+"""Reads a repository from the Hugging Face cache while the Hub cannot be reached. Needs huggingface_hub."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final
+
+import huggingface_hub
+
+from zoofleet._model_files.candidates import MODEL_SUFFIXES, candidates
+from zoofleet._model_files.timm_training import published_config
+
+_CONFIG: Final = "config.json"
+_PROBE_SECONDS: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class CachedRepository:
+    """A revision of a repository, with the cache's folder for it and a temporary folder."""
+
+    repo: str
+    revision: str | None
+    snapshot: Path
+    temporary: Path
+
+    @classmethod
+    def if_offline(cls, repo: str, revision: str | None, name: str, temporary: Path) -> CachedRepository | None:
+        """Return the cached copy if the Hub does not answer, and it has the file `name`, or any model without one."""
+        try:
+            snapshot = huggingface_hub.snapshot_download(
+                repo,
+                revision=revision,
+                local_files_only=True,
+                ignore_patterns="*",  # a partial copy will do
+            )
+        except (OSError, ValueError):
+            return None
+        cached = cls(repo, revision, Path(snapshot), temporary)
+        models = [name] if name else candidates(cached.files(), MODEL_SUFFIXES)
+        return cached if models and cached.fetch(models[0]) and not cached._hub_answers(models[0]) else None
+
+    def files(self) -> list[str]:
+        """List the cached files."""
+        return sorted(path.relative_to(self.snapshot).as_posix() for path in self.snapshot.rglob("*") if path.is_file())
+
+    def fetch(self, name: str) -> Path | None:
+        """Return a cached file, or None.
+
+        Raises:
+            LookupError: the repository may have a `config.json`, without which the preprocessing would be wrong.
+        """
+        if (self.snapshot / name).is_file():
+            return self.snapshot / name
+        if name != _CONFIG or huggingface_hub.try_to_load_from_cache(self.repo, name, revision=self.revision):
+            return None
+        if config := published_config(self.repo):  # timm downloads only the weights of its own models
+            (path := self.temporary / "published.json").write_text(json.dumps(config), encoding="utf-8")
+            return path
+        raise LookupError(
+            f"the Hub cannot be reached, and its cache lacks {name}; if the model has none, use {self.snapshot}"
+        )
+
+    def _hub_answers(self, name: str) -> bool:
+        """Ask once. A download would retry for each file that is not cached."""
+        url = huggingface_hub.hf_hub_url(self.repo, name, revision=self.revision)
+        try:
+            huggingface_hub.get_hf_file_metadata(url, timeout=_PROBE_SECONDS)
+        except Exception as error:  # noqa: BLE001 - the errors of the hub and of its HTTP client share no class
+            return getattr(getattr(error, "response", None), "status_code", None) == HTTPStatus.NOT_FOUND
+        return True

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from zoofleet._client.outputs import read_counts, read_output
     from zoofleet._client.video_analysis import AsyncVideoAnalysis, VideoSource
     from zoofleet._client.video_segments import Videos
-    from zoofleet._local.temporary import local_cluster
+    from zoofleet._local.owning_client import local_cluster
     from zoofleet._values.count_history import CategoryCount, CountHistory, CountPeriod, RegionCounts
     from zoofleet._values.counts import CountEvent, Counts, Line, LineCount, Zone, ZoneCount
     from zoofleet._values.event_pictures import EventPicture, StreamPictures
@@ -191,7 +191,7 @@ _HOMES: Final = {
     "_client.video_analysis": ("AsyncVideoAnalysis", "VideoSource"),
     "_client.video_segments": ("Videos",),
     "_values.recordings": ("Recording",),
-    "_local.temporary": ("local_cluster",),
+    "_local.owning_client": ("local_cluster",),
     "_values.counts": ("Line", "Zone", "Counts", "CountEvent", "LineCount", "ZoneCount"),
     "_values.video": ("FrameResults", "VideoTask", "VideoInfo", "VideoSummary"),
     "_values.weights": ("CustomWeights", "OnnxGraph", "OnnxRecipe", "Preprocessing", "Quantization"),

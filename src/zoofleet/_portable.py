@@ -5,6 +5,7 @@ Paths in item ids, listings and URIs use `/` everywhere, so that the same folder
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import sys
@@ -96,3 +97,11 @@ def locked(path: Path, *, wait: bool = True) -> Iterator[None]:
         if WINDOWS:  # which refuses if another process has it open
             with suppress(OSError):
                 path.unlink()
+
+
+def folder_problem(folder: Path, error: OSError, variable: str) -> str:
+    """Describe a failure to write or lock in one of Zoofleet's own folders, and name the variable that moves it."""
+    # NFS gives EBADF for an exclusive lock on a directory.
+    has_no_locks = error.errno in (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.EBADF)
+    reason = "its file system does not support locks" if has_no_locks else error.strerror or error
+    return f"cannot use {folder}: {reason}; set {variable} to a writable folder on a local disk"

@@ -179,3 +179,9 @@ def test_what_needs_a_lasting_cluster_starts_none():
     assert "--detach needs a running cluster; start one with 'zoofleet up'" in detached
     assert "no Zoofleet server answers at 127.0.0.1:1" in unreachable
     assert not Path("data").exists()
+
+
+def test_a_worker_that_cannot_start_is_the_commands_error(monkeypatch):
+    monkeypatch.setenv("ZOOFLEET_DEVICE", "cuda:63")
+    printed = submit(code=1)
+    assert "the local cluster did not start" in printed and "available CUDA devices" in printed

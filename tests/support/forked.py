@@ -145,10 +145,15 @@ def serve(descriptor: int) -> None:
     import av.subtitles.stream  # noqa: F401 - PyAV would load it with the first video of each process
     import grpc.aio  # noqa: F401
     import torch  # noqa: F401
+    import typer
 
-    import zoofleet._cli
+    import zoofleet._cli.running
+    import zoofleet._serving.auth.jwts
     import zoofleet.scheduler.server
-    import zoofleet.worker.server  # noqa: F401
+    import zoofleet.worker.server
+
+    # Loads all commands, and what typer imports for its first option.
+    typer.main.get_command(zoofleet._cli._commands).make_context("zoofleet", ["--insecure", "up"])
 
     assert len(list(Path("/proc/self/task").iterdir())) == 1, "a process with threads should not fork"
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal sends it to all

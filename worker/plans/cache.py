@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zoofleet._catalog.download import cache_dir
+from zoofleet._portable import folder_problem
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.worker.plans.candidates import FLOAT32
 from zoofleet.worker.plans.trial import Trial
@@ -86,9 +87,7 @@ class PlanCache:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             status = self._folder.stat()
         except OSError as error:
-            raise FailedPreconditionError(
-                f"plan_cache is {str(self._folder)!r}, which cannot be used: {error}"
-            ) from None
+            raise self._unusable(error) from None
         if status.st_uid != os.geteuid() or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
             raise FailedPreconditionError(
                 f"plan_cache is {str(self._folder)!r}, which is writable by other users; accepted: a folder owned by "
@@ -181,9 +180,14 @@ class PlanCache:
                         yield False
                         return
                     time.sleep(_LOCK_POLL_SECONDS)
+                except OSError as error:
+                    raise self._unusable(error) from None
                 else:
                     yield True
                     return
+
+    def _unusable(self, error: OSError) -> FailedPreconditionError:
+        return FailedPreconditionError(f"plan_cache: {folder_problem(self._folder, error, 'ZOOFLEET_PLAN_CACHE')}")
 
     def _staging(self) -> Path:
         return Path(tempfile.mkdtemp(prefix=_STAGED, dir=self._folder))

@@ -23,7 +23,7 @@ from pathlib import Path, PurePosixPath
 from typing import BinaryIO, Final, TypeAlias
 from urllib.parse import urlsplit
 
-from zoofleet._portable import locked, path_of
+from zoofleet._portable import folder_problem, locked, path_of
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, WeightsUnavailableError
 
 __all__ = ["HASH_PREFIX", "MIRROR", "Report", "cache_dir", "fetch", "file_name", "in_repository", "locked"]
@@ -112,7 +112,8 @@ def fetch(
         if check_hash:
             _check_hash(path, name, advice)
     except OSError as error:
-        raise WeightsUnavailableError(f"cannot save {url} as {path}: {error}") from error
+        problem = folder_problem(path.parent, error, "TORCH_HOME") if folder is None and original is None else error
+        raise WeightsUnavailableError(f"cannot save {url} as {path}: {problem}") from error
     return path
 
 

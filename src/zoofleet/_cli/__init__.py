@@ -2,29 +2,17 @@
 
 from __future__ import annotations
 
-import copy
+import importlib
 import io
 import os
 import sys
-from typing import Annotated
+from collections.abc import Iterable
+from typing import Annotated, Final
 
 import typer
 
-from zoofleet._cli import (
-    bench,
-    dead_letters,
-    doctor,
-    evaluate,
-    jobs,
-    models,
-    serve,
-    streams,
-    submit,
-    top,
-    video,
-    workers,
-)
 from zoofleet._cli.console import fail
+from zoofleet._cli.garbage import importing, skip_final_collection
 from zoofleet._cli.help import Root
 from zoofleet._media.image.quiet import quiet_pillow
 from zoofleet._wire.proxies import bypass_for_loopback
@@ -33,15 +21,23 @@ from zoofleet.errors import ZoofleetError
 
 __all__ = ["app"]
 
+_PANELS: Final = {
+    "Run models": ("up", "submit", "video", "cameras", "streams"),
+    "Manage": ("jobs", "models", "workers", "dead-letters", "top"),
+    "Measure and diagnose": ("evaluate", "compare", "bench", "doctor"),
+    "Deploy": ("scheduler", "worker"),
+}
+_PANEL_OF: Final = {name: panel for panel, names in _PANELS.items() for name in names}
 
-_commands = typer.Typer(
-    cls=Root,
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    rich_markup_mode="rich",
-    help="Run vision models on images and videos, on a cluster of workers: classification, detection, segmentation and "
-    "optical flow.",
-)
+_MODULES: Final = {
+    "up": "serve",
+    "scheduler": "serve",
+    "worker": "serve",
+    "cameras": "streams",
+    "dead-letters": "dead_letters",
+    "compare": "evaluate",
+}
+"""Modules that are not named after their command. A module has the command's function, or a group named `app`."""
 
 
 def _print_version(given: bool) -> None:
@@ -52,7 +48,6 @@ def _print_version(given: bool) -> None:
         raise typer.Exit
 
 
-@_commands.callback()
 def main(
     context: typer.Context,
     _version: Annotated[
@@ -126,34 +121,32 @@ def main(
     start_tracing(f"zoofleet-{program}" if program in ("scheduler", "worker") else "zoofleet")
 
 
-_START, _MANAGE, _MEASURE, _RUN = "Run models", "Manage", "Measure and diagnose", "Deploy"
-
-_commands.command(rich_help_panel=_START)(serve.up)
-_commands.command(rich_help_panel=_START)(submit.submit)
-_commands.command(rich_help_panel=_START)(video.video)
-_commands.add_typer(streams.app, name="cameras", rich_help_panel=_START)
-_commands.add_typer(streams.app, name="streams", hidden=True)
-_commands.add_typer(jobs.app, name="jobs", rich_help_panel=_MANAGE)
-_commands.add_typer(models.app, name="models", rich_help_panel=_MANAGE)
-_commands.add_typer(workers.app, name="workers", rich_help_panel=_MANAGE)
-_commands.add_typer(dead_letters.app, name="dead-letters", rich_help_panel=_MANAGE)
-_commands.command(rich_help_panel=_MANAGE)(top.top)
-_commands.command(rich_help_panel=_MEASURE)(evaluate.evaluate)
-_commands.command(rich_help_panel=_MEASURE)(evaluate.compare)
-_commands.command(rich_help_panel=_MEASURE)(bench.bench)
-_commands.command(rich_help_panel=_MEASURE)(doctor.doctor)
-_commands.command(rich_help_panel=_RUN)(serve.scheduler)
-_commands.command(rich_help_panel=_RUN)(serve.worker)
-
-
-def _needed(first_argument: list[str]) -> typer.Typer:
-    """Return the commands to build. Building all of them would add 0.2 s to every job."""
-    if first_argument != ["submit"]:
-        return _commands
-    commands = copy.copy(_commands)
-    commands.registered_commands = [each for each in commands.registered_commands if each.callback is submit.submit]
-    commands.registered_groups = []
+def _build(names: Iterable[str]) -> typer.Typer:
+    """Return the command line with only these commands. Loading all of them takes 0.3 s."""
+    commands = typer.Typer(
+        cls=Root,
+        callback=main,
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        rich_markup_mode="rich",
+        help="Run vision models on images and videos, on a cluster of workers: classification, detection, segmentation "
+        "and optical flow.",
+    )
+    for name in names:
+        with importing():
+            module = importlib.import_module(f"{__name__}.{_MODULES.get(name, name)}")
+        if hasattr(module, "app"):
+            commands.add_typer(module.app, name=name, rich_help_panel=_PANEL_OF[name], hidden=name == "streams")
+        else:
+            commands.command(rich_help_panel=_PANEL_OF[name])(getattr(module, name))
     return commands
+
+
+def __getattr__(name: str) -> typer.Typer:
+    """Provide `_commands`, the whole command line, for the reference and for tests."""
+    if name != "_commands":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _build(_PANEL_OF)
 
 
 def app() -> None:
@@ -168,8 +161,10 @@ def app() -> None:
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):  # pipes and files would get the code page, such as cp1252
                 stream.reconfigure(encoding="utf-8", errors=stream.errors)
+    skip_final_collection()
+    named = [name for name in sys.argv[1:2] if name in _PANEL_OF]
     try:
-        _needed(sys.argv[1:2])(arguments)
+        _build(named or _PANEL_OF)(arguments)
     except (ZoofleetError, OSError) as error:
         fail(str(error))
         sys.exit(1)

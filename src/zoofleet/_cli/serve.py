@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from zoofleet._cli.garbage import importing
 from zoofleet._cli.options import local_path
 from zoofleet._cli.settings import settings_from, takes, written_as
 from zoofleet._compat.deprecation import warn
@@ -62,7 +63,8 @@ def scheduler(
             options[name] = options[name] or max_queued_bytes
     config = settings_from(SchedulerConfig, context, options)
     try:
-        from zoofleet.scheduler import serve
+        with importing():
+            from zoofleet.scheduler import serve
     except ModuleNotFoundError as error:
         raise _missing("scheduler", error) from None
     shared = os.environ.get("ZOOFLEET_SHARED_DATA_DIR")
@@ -70,7 +72,7 @@ def scheduler(
 
 
 def _weights_home(data_dir: Path) -> WeightsHome:
-    """Return where `zoofleet up` keeps its weights, for a scheduler that `temporary_cluster` has started."""
+    """Return where `zoofleet up` keeps its weights, for the scheduler of a temporary cluster."""
     from zoofleet._local.data_dir import visit_redis
     from zoofleet.scheduler.queue.shared_weights import WeightsHome
 
@@ -99,7 +101,8 @@ def worker(
         )
     config = settings_from(WorkerConfig, context, options)
     try:
-        from zoofleet.worker import serve
+        with importing():
+            from zoofleet.worker import serve
     except ModuleNotFoundError as error:
         raise _missing("worker", error) from None
     _serve(serve(dataclasses.replace(config, schedulers=()) if standalone else config), config.log_format)

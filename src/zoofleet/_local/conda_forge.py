@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from zoofleet._portable import locked
+from zoofleet._portable import folder_problem, locked
 from zoofleet.errors import UnavailableError
 
 _CHANNEL: Final = "conda-forge"
@@ -26,18 +26,21 @@ def program(name: str, package: str) -> Path:
 
     Raises:
         UnavailableError: py-rattler is not installed, or conda-forge does not answer or lacks the package for this
-            kind of machine.
+            kind of machine, or the cache is unusable.
     """
     cache = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "zoofleet" / "programs"
     folder = cache / package
     installed = folder / "installed"
-    if not installed.exists():
-        folder.mkdir(parents=True, exist_ok=True)
-        with locked(folder / "lock"):
-            if not installed.exists():
-                with ThreadPoolExecutor(1) as thread:  # the caller may run in an event loop of its own
-                    thread.submit(asyncio.run, _install(package, folder)).result()
-                installed.touch()
+    if not os.access(installed, os.F_OK):
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            with locked(folder / "lock"):
+                if not installed.exists():
+                    with ThreadPoolExecutor(1) as thread:  # the caller may run in an event loop of its own
+                        thread.submit(asyncio.run, _install(package, folder)).result()
+                    installed.touch()
+        except OSError as error:
+            raise UnavailableError(folder_problem(cache, error, "XDG_CACHE_HOME")) from None
     return folder / "bin" / name
 
 

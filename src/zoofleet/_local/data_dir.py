@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from zoofleet._local.redis_server import RedisServer
+from zoofleet._portable import folder_problem
 from zoofleet.errors import FailedPreconditionError
 
 _POLL: Final = 0.01
@@ -43,9 +44,19 @@ def try_lock(file: BinaryIO | int) -> bool:
     return True
 
 
+@contextmanager
+def usable(data_dir: Path) -> Iterator[None]:
+    """Raise FailedPreconditionError, with the remedy, if the block cannot write or lock in the directory."""
+    try:
+        yield
+    except OSError as error:
+        raise FailedPreconditionError(folder_problem(data_dir, error, "ZOOFLEET_DATA_DIR")) from None
+
+
 def _open(data_dir: Path, name: str) -> BinaryIO:
-    data_dir.mkdir(parents=True, exist_ok=True)
-    return (data_dir / name).open("a+b", buffering=0)
+    with usable(data_dir):
+        data_dir.mkdir(parents=True, exist_ok=True)
+        return (data_dir / name).open("a+b", buffering=0)
 
 
 def _owner(lock: BinaryIO) -> tuple[str, str]:
@@ -59,7 +70,8 @@ def _owner(lock: BinaryIO) -> tuple[str, str]:
 def turn(data_dir: Path) -> Iterator[None]:
     """Wait until no temporary cluster uses the directory, and keep them out."""
     with _open(data_dir, "turn.lock") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        with usable(data_dir):
+            fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 
@@ -85,6 +97,9 @@ def locked(data_dir: Path) -> Iterator[BinaryIO]:
 
 def running_address(data_dir: Path) -> str:
     """Return the address of the `zoofleet up` that uses the directory. Empty if there is none."""
+    with usable(data_dir):
+        if not data_dir.is_dir():
+            return ""
     with turn(data_dir), _open(data_dir, "up.lock") as lock:
         return "" if try_lock(lock) else _owner(lock)[1]
 

@@ -93,7 +93,7 @@ class RedisServer:
         self.spawn()
         try:
             while not self.is_ready(timeout):
-                time.sleep(0.02)
+                time.sleep(0.005)
         except BaseException:
             self.stop()
             raise
@@ -134,7 +134,7 @@ class RedisServer:
         Raises:
             UnavailableError: it exited, or it has been silent for `timeout` seconds.
         """
-        reply = self._ping()
+        reply = self._ask(b"PING")
         if reply.startswith(b"+PONG") and self.alive:
             return True
         if reply.startswith(b"-LOADING"):
@@ -145,7 +145,7 @@ class RedisServer:
 
     def answers(self) -> bool:
         """Return whether a server is ready in the data directory, whoever started it."""
-        return self._ping().startswith(b"+PONG")
+        return self._ask(b"PING").startswith(b"+PONG")
 
     def disk_trouble(self) -> str | None:
         """Return a message if the data directory's disk is full, on which Redis exits at its next write."""
@@ -154,6 +154,8 @@ class RedisServer:
     def stop(self) -> None:
         """Stop the server with its data safe on disk; do nothing where it does not run."""
         if self._process is not None:
+            if self.alive:
+                self._ask(b"SHUTDOWN")  # Redis notices a signal only ten times a second
             self._process.send_signal(signal.SIGTERM)
             try:
                 self._process.wait(timeout=10)
@@ -175,13 +177,13 @@ class RedisServer:
             (self._socket_dir / "data").symlink_to(path.parent)
         return self._socket_dir / "data" / path.name
 
-    def _ping(self) -> bytes:
-        """Return the start of the server's reply to a PING; empty if there is none."""
+    def _ask(self, command: bytes) -> bytes:
+        """Return the start of the server's reply to a command; empty if there is none."""
         with socket.socket(socket.AF_UNIX) as client:
             client.settimeout(1.0)
             try:
                 client.connect(str(self._socket_path()))
-                client.sendall(b"PING\r\n")
+                client.sendall(command + b"\r\n")
                 return client.recv(16)
             except OSError:
                 return b""

@@ -31,7 +31,7 @@ async def start_redis(console: Console, redis: RedisServer) -> None:
     notice = asyncio.get_running_loop().call_later(_SLOW_START, say, console, "Waiting for Redis to load its data …")
     try:
         while not await asyncio.to_thread(redis.is_ready):  # noqa: ASYNC110 - waits for another process
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0.005)
     finally:
         notice.cancel()
 

@@ -24,13 +24,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-import grpc
-from grpc_health.v1 import health_pb2, health_pb2_grpc
 from rich.console import Console
 from rich.text import Text
 
 from zoofleet import _launcher
-from zoofleet._client.async_client import AsyncClient
 from zoofleet._cores import available_cores
 from zoofleet._local.data_dir import locked
 from zoofleet._local.program import Program, say
@@ -38,11 +35,9 @@ from zoofleet._local.redis_server import RedisServer
 from zoofleet._local.redis_supervisor import keep_redis, start_redis
 from zoofleet._serving.auth.settings import SecuritySettings
 from zoofleet._serving.settings import Setting, settings_of
-from zoofleet._values.resources import WorkerState
 from zoofleet._wire.address import ADDRESS_VARIABLE, DEFAULT_PORT, DEFAULT_STATUS_PORT
-from zoofleet._wire.credentials import Credentials
 from zoofleet._wire.units import parse_duration
-from zoofleet.errors import FailedPreconditionError, ZoofleetError
+from zoofleet.errors import FailedPreconditionError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.worker.config import WorkerConfig
 
@@ -86,13 +81,15 @@ class UpConfig:
     Attributes:
         port: the scheduler's port on 127.0.0.1, 0 to 65535; 0 takes a free one.
         status_port: the same for the status page; None takes 50080, or a free one where somebody has that.
-        http_port: the same for the HTTP API; None serves none.
+        has_status_page: whether to serve that page.
+        http_port: like `port`, for the HTTP API; None serves none.
         data_dir: the directory in which Redis and the blob store keep their data, used by one `up` at a time.
         redis_url: the URL of an existing Redis; None to start one.
         workers: the number of workers, 1 or more; None for one worker for each device.
         device: the device of all workers; None for every CUDA device, or the CPU where there is none.
         threads: the CPU threads of each worker's forward pass, 1 or more; None to let the workers share the cores.
         ready_file: the file that gets the address once everything is ready; None for no file.
+        scheduler_ready_file: the same once the scheduler is ready.
         metrics_address: the host:port of the scheduler's metrics, and with the next ports those of the workers; port 0
             takes free ones, and None serves no metrics.
         output_dirs: the absolute paths of the only folders that jobs may have their results written to. Empty for all,
@@ -102,12 +99,14 @@ class UpConfig:
     port: int
     data_dir: Path
     status_port: int | None = None
+    has_status_page: bool = True
     http_port: int | None = None
     redis_url: str | None = None
     workers: int | None = None
     device: str | None = None
     threads: int | None = None
     ready_file: Path | None = None
+    scheduler_ready_file: Path | None = None
     metrics_address: str | None = None
     output_dirs: tuple[Path, ...] = ()
 
@@ -127,7 +126,7 @@ async def up(config: UpConfig) -> int:
         lock = stack.enter_context(locked(config.data_dir))
         address = f"127.0.0.1:{_free_port(config.port, stack)}"
         lock.write(address.encode())
-        status_address = f"127.0.0.1:{_status_port(config.status_port, stack)}"
+        status_address = f"127.0.0.1:{_status_port(config.status_port, stack)}" if config.has_status_page else ""
         http = {}
         if config.http_port is not None:
             http[_HTTP_ADDRESS] = f"127.0.0.1:{_free_port(config.http_port, stack, '--http-port')}"
@@ -205,7 +204,7 @@ class _Cluster:
     Args:
         console: the terminal that shows their output.
         address: host:port of the scheduler.
-        status_address: host:port of its status page.
+        status_address: host:port of its status page. Empty for none.
         scheduler: settings of the scheduler, by their variables.
         devices: the device of each worker.
         config: the settings of all of it.
@@ -231,11 +230,12 @@ class _Cluster:
         settings = _for_own_user(shares_queue=config.redis_url is not None) | os.environ
         settings = {name: value for name, value in settings.items() if name not in _OF_OTHER_CLUSTERS}
         prefixes = [word for path in config.output_dirs for word in ("--output-prefix", path.as_uri())]
+        page = ["--status-address", status_address] if status_address else []
         self._scheduler = Program(
             console,
             "scheduler",
             "bold white",
-            ["scheduler", "--address", address, "--status-address", status_address, *prefixes, *_metrics(config, 0)],
+            ["scheduler", "--address", address, *page, *prefixes, *_metrics(config, 0)],
             settings | scheduler,
         )
         environment = {name: value for name, value in settings.items() if name not in _NOT_FOR_WORKERS}
@@ -299,27 +299,20 @@ class _Cluster:
 
     async def _announce(self, config: UpConfig) -> None:
         """Wait until the scheduler is healthy and every worker is ready, then say so."""
-        local = Credentials()  # whatever the environment says of other clusters
-        async with AsyncClient(self._address, credentials=local) as client, local.channel(self._address) as channel:
-            health = health_pb2_grpc.HealthStub(channel)
-            while not await self._is_ready(client, health):  # noqa: ASYNC110 - what it waits for is another process
-                await asyncio.sleep(0.1)
+        from zoofleet._local.readiness import wait_ready  # gRPC loads while the servers start
+
+        await wait_ready(self._address, 0)
+        self._write_address(config.scheduler_ready_file)
+        await wait_ready(self._address, len(self._workers))
         self._ready.set()
-        if config.ready_file is not None:
-            partial = config.ready_file.with_name(config.ready_file.name + ".partial")
-            partial.write_text(self._address + "\n", encoding="utf-8")
-            partial.replace(config.ready_file)
+        self._write_address(config.ready_file)
         self._say_ready(config)
 
-    async def _is_ready(self, client: AsyncClient, health: health_pb2_grpc.HealthStub) -> bool:
-        try:
-            answer = await health.Check(health_pb2.HealthCheckRequest(), timeout=5)
-            if answer.status != health_pb2.HealthCheckResponse.SERVING:
-                return False
-            ready = [worker async for worker in client.list_workers() if worker.state is WorkerState.READY]
-        except (grpc.aio.AioRpcError, ZoofleetError):
-            return False
-        return len(ready) >= len(self._workers)
+    def _write_address(self, file: Path | None) -> None:
+        if file is not None:
+            partial = file.with_name(file.name + ".partial")
+            partial.write_text(self._address + "\n", encoding="utf-8")
+            partial.replace(file)
 
     def _worker_words(self) -> str:
         count = len(self._devices)
@@ -342,7 +335,8 @@ class _Cluster:
             Text.assemble(("✓ ready ", "bold green"), (self._address, "bold"), f"  {self._worker_words()}, {where}"),
             soft_wrap=True,
         )
-        self._console.print(Text(f"  Status page: http://{self._status_address}"), soft_wrap=True)
+        if self._status_address:
+            self._console.print(Text(f"  Status page: http://{self._status_address}"), soft_wrap=True)
         self._console.print(examples)
         self._console.print("  Press Ctrl-C to stop. Unfinished jobs resume at the next start.", style="dim")
         self._console.print()

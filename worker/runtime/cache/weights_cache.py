@@ -21,6 +21,7 @@ from safetensors import SafetensorError, safe_open
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import CustomConfig
 from zoofleet._catalog.download import cache_dir
+from zoofleet._portable import folder_problem
 from zoofleet.errors import ResourceExhaustedError, WeightsUnavailableError
 from zoofleet.worker.config import WorkerConfig
 
@@ -102,7 +103,8 @@ class WeightsCache:
             with tempfile.TemporaryDirectory(prefix=_STAGED, dir=self._root, ignore_cleanup_errors=True) as folder:
                 yield Path(folder)
         except OSError as error:
-            raise ResourceExhaustedError(f"the worker cannot write to its weights_cache: {error.strerror}") from None
+            problem = folder_problem(self._root, error, "ZOOFLEET_WEIGHTS_CACHE")
+            raise ResourceExhaustedError(f"the worker cannot write to its weights_cache: {problem}") from None
 
     def put(self, model: ModelName, path: Path, keep: Collection[ModelName]) -> None:
         """Move a verified file and any plans beside it into the cache. While it is full, evict others than `keep`."""

@@ -82,7 +82,6 @@ async def serve_until_signal(server: Server) -> None:
         loop.add_signal_handler(number, signalled.set)
     await server.start()
     # What is loaded by now stays. Collections that leave it out are quick, and come before much garbage has gathered.
-    gc.collect()
     gc.freeze()
     running = asyncio.create_task(server.run())
     stopping = asyncio.create_task(signalled.wait())

@@ -1,0 +1,45 @@
+"""`zoofleet up` for a temporary cluster: `temporary_main FOLDER`. It skips the command line, which takes 0.3 s."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+from zoofleet._local.temporary import READY, SCHEDULER_READY
+from zoofleet._local.up import UpConfig, up
+from zoofleet._wire.proxies import bypass_for_loopback
+from zoofleet.errors import ZoofleetError
+from zoofleet.worker.config import WorkerConfig
+
+
+def _from_environment(name: str) -> Any:
+    setting = WorkerConfig.describe(name)
+    text = os.environ.get(setting.variable)
+    value = setting.parsed(text, setting.variable) if text else None
+    setting.check(value, setting.variable)
+    return value
+
+
+def _main(folder: Path) -> int:
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    bypass_for_loopback()
+    config = UpConfig(
+        port=0,
+        data_dir=folder,
+        has_status_page=False,  # nobody would know its port
+        device=_from_environment("device"),
+        threads=_from_environment("threads"),
+        ready_file=folder / READY,
+        scheduler_ready_file=folder / SCHEDULER_READY,
+    )
+    return asyncio.run(up(config))
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(_main(Path(sys.argv[1])))
+    except (ZoofleetError, OSError) as error:
+        sys.exit(f"error: {error}")

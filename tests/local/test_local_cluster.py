@@ -1,0 +1,122 @@
+"""The cluster of `local_cluster()` lasts as long as its client, and no longer than its process."""
+
+import os
+import signal
+import subprocess
+from unittest.mock import Mock
+
+import psutil
+import pytest
+from tests.support.client.up import WAIT
+from tests.support.forked import PYTHON
+from tests.support.waiting import block_until
+
+from zoofleet import local_cluster
+from zoofleet._local import owning_client
+
+OPENS_IN_A_THREAD = """
+import numpy as np
+from concurrent.futures import ThreadPoolExecutor
+from zoofleet import Client, local_cluster
+
+with ThreadPoolExecutor() as pool:
+    client = pool.submit(local_cluster).result()
+assert isinstance(client, Client)
+image, model = np.zeros((32, 32, 3), np.uint8), "squeezenet1_1@random"
+first = client.classify(image, model=model).categories
+"""
+
+WAITS_FOREVER = """
+from zoofleet import Task
+
+job = client.create_job([image], [Task(model)], pool="empty")
+for _ in client.watch_job(job.name):
+    print("waiting", flush=True)
+"""
+
+FORKS = """
+import os, sys
+from contextlib import ExitStack
+from zoofleet import local_cluster
+
+with ExitStack() as stack:
+    client = stack.enter_context(local_cluster())
+    if not (child := os.fork()):
+        sys.exit()  # leaves the block, and runs the exit handlers
+    os.waitpid(child, 0)
+    (worker,) = client.list_workers()
+    if survivor := os.fork():
+        print(worker.state.name, survivor, flush=True)
+    sys.stdin.read()
+    os._exit(0)
+"""
+
+
+@pytest.fixture(autouse=True)
+def data_dir(redis_installed, tmp_path, monkeypatch):
+    for name in ("ZOOFLEET_DATA_DIR", "JUPYTER_DATA_DIR", "IPYTHONDIR"):
+        monkeypatch.setenv(name, str(tmp_path))
+    monkeypatch.setenv("ZOOFLEET_DEVICE", "cpu")
+    return tmp_path
+
+
+def has_ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+@pytest.mark.slow
+def test_a_notebook_uses_one_cluster_in_several_cells(data_dir):
+    from jupyter_client.manager import start_new_kernel
+
+    kernel, notebook = start_new_kernel(startup_timeout=WAIT)
+    interrupts = [kernel.interrupt_kernel]
+
+    def interrupt(message):
+        if "waiting" in message["content"].get("text", "") and interrupts:
+            interrupts.pop()()
+
+    def error_of(cell, **options):
+        return notebook.execute_interactive(cell, timeout=3 * WAIT, stop_on_error=False, **options)["content"].get(
+            "ename"
+        )
+
+    try:
+        assert error_of(OPENS_IN_A_THREAD) is None
+        servers = psutil.Process(kernel.provisioner.pid).children(recursive=True)
+        assert error_of(WAITS_FOREVER, output_hook=interrupt) == "KeyboardInterrupt"
+        assert (
+            error_of("client.get_job(job.name); assert client.classify(image, model=model).categories == first") is None
+        )
+        assert error_of("client.close(); client.close()") is None
+        assert servers
+        block_until(lambda: all(map(has_ended, servers)), "the cluster still runs")
+        assert not list(data_dir.glob("temporary/*/"))
+    finally:
+        notebook.stop_channels()
+        kernel.shutdown_kernel(now=True)
+
+
+@pytest.mark.slow
+def test_a_forked_child_neither_stops_the_cluster_nor_keeps_it_alive(data_dir):
+    with subprocess.Popen([PYTHON, "-c", FORKS], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as owner:
+        state, pid = owner.stdout.readline().split()
+        survivor = psutil.Process(int(pid))
+        servers = set(psutil.Process(owner.pid).children(recursive=True)) - {survivor}
+        assert state == "READY" and len(servers) == 4 and list(data_dir.glob("temporary/*/ready"))
+        os.kill(owner.pid, signal.SIGKILL)
+        block_until(lambda: all(map(has_ended, servers)), "the cluster still runs")
+        assert not has_ended(survivor)
+
+
+def test_a_decorated_function_has_a_cluster_during_each_call(monkeypatch):
+    clusters = Mock(**{"return_value.wait_ready.return_value": "127.0.0.1:1"})
+    monkeypatch.setattr(owning_client, "TemporaryCluster", clusters)
+
+    def running():
+        return clusters.call_count - clusters.return_value.close.call_count
+
+    decorated = local_cluster()(running)
+    assert [running(), decorated(), decorated(), running()] == [0, 1, 1, 0]

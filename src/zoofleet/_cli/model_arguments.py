@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import typer
 
-from zoofleet._cli.connection import connect, reach
+from zoofleet._cli.connection import connect_early
 from zoofleet._cli.console import escape, stderr
 from zoofleet._cli.options import is_uri
 from zoofleet._cli.transfers import Stages, download_bars
@@ -43,7 +43,7 @@ def model_name(context: typer.Context, text: str) -> str:
     """Return the model that an argument names. Files are added to the command's cluster on their first use."""
     if not is_source(text):
         return text
-    with connect(reach(context)) as client, download_bars() as bars:
+    with connect_early(context) as client, download_bars() as bars:
         weights = client.add_model(text, tenant=context.params.get("tenant", ""), on_progress=Stages(bars).show)
     stderr().print(f"[dim]Model: {escape(weights.model)}[/]", soft_wrap=True)
     stderr().print(f"[dim]File: {escape(weights.file)}[/]", soft_wrap=True)

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from zoofleet._cli.connection import connect, is_temporary, reach
+from zoofleet._cli.connection import connect, is_temporary, reach, start_early
 from zoofleet._cli.console import escape, stderr, stdout, warn
 from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import (
@@ -203,6 +203,7 @@ def submit(
     Ctrl-C, which leaves the job running on any other cluster. To resume an
     interrupted run into a local folder or a Delta table, repeat the command.
     """
+    start_early(context)
     from zoofleet import Manifest
     from zoofleet._cli.delta_output import with_prune_scope
     from zoofleet._cli.inputs import are_clips, choose

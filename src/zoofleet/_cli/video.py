@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from zoofleet._cli.connection import connect, reach
+from zoofleet._cli.connection import connect, reach, start_early
 from zoofleet._cli.console import Bar, escape, progress, stdout, warn
 from zoofleet._cli.counts import Totals
 from zoofleet._cli.durations import duration_option
@@ -78,6 +78,7 @@ def video(
     only summarize label maps and flows. If another camera already uses NAME,
     the host, path and a hash are used instead.
     """
+    start_early(context)
     from zoofleet import EstimateFlow, Segment
     from zoofleet._cli.results.answers import Answers
     from zoofleet._cli.results.video_results import FrameFiles, open_results

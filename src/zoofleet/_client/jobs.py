@@ -15,6 +15,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from zoofleet._catalog import is_pinned
 from zoofleet._client.connection import Connection, responses, taken
+from zoofleet._client.folders import folder_items
 from zoofleet._client.items import ItemReader, ItemSource, Manifest, PendingManifest, add_manifest_options, taken_from
 from zoofleet._client.resumption import OtherItemsError, Resumption
 from zoofleet._client.retry import Backoff
@@ -65,7 +66,7 @@ class JobsCalls(Connection):
 
     async def create_job(
         self,
-        items: Iterable[ItemSource] | AsyncIterable[ItemSource] | Manifest | Videos,
+        items: Iterable[ItemSource] | AsyncIterable[ItemSource] | str | os.PathLike[str] | Manifest | Videos,
         tasks: Iterable[Task | VideoTask],
         *,
         tenant: str = "",
@@ -90,7 +91,10 @@ class JobsCalls(Connection):
                 is read in a thread, one item at a time. An item that cannot be read fails the call; a file over the
                 scheduler's size limit is not read, and gets an error as its result. Or a `Manifest`, of any length:
                 this returns before the scheduler has read it, and an item that cannot be read has the error as its
-                result. Or `Videos`, whose results `read_video_results` gives frame by frame.
+                result. Or `Videos`, whose results `read_video_results` gives frame by frame. Or the path of a folder:
+                its images, including those in subfolders, are uploaded with their paths as ids, as by `zoofleet
+                submit`. `ClassifyClip` takes its videos, and `EstimateFlow` consecutive images. Other files, except
+                hidden ones and sidecars, cause a warning.
             tasks: 1 to 8 tasks; each runs on every item. For `Videos`, a `VideoTask` says which frames it takes.
             tenant: the name that quotas and fairness count the job under, 1 to 63 of a-z, 0-9 and '-'. Empty for
                 `default`.
@@ -129,6 +133,9 @@ class JobsCalls(Connection):
             UnavailableError: the server cannot be reached.
         """
         tasks = list(tasks)
+        if isinstance(items, str | os.PathLike):
+            outputs = [*skip_done, *([output.uri] if output else [])]
+            items = await asyncio.to_thread(folder_items, os.fspath(items), tasks, outputs)
         of_videos = isinstance(items, Videos) or (
             isinstance(items, Manifest) and any(isinstance(task, VideoTask) for task in tasks)
         )

@@ -1,4 +1,4 @@
-"""What both ONNX benchmarks need: their arguments, and exports from the peers' environment."""
+"""What the ONNX benchmarks need: their arguments, and exports from the peers' environment."""
 
 from __future__ import annotations
 

@@ -43,14 +43,28 @@ def _gpus() -> Iterator[Finding]:
         from zoofleet.worker.runtime.device.gpu_probe import probe
     except KernelLibraryError:  # reported for the CPU
         return
-    if all(any(distributions(name=name)) for name in ("onnxruntime", "onnxruntime-gpu")):
-        remedy = "pip uninstall onnxruntime onnxruntime-gpu, then pip install '.[gpu]'"
-        yield Finding("ONNX Runtime", Verdict.RISK, "its CPU and GPU packages have overwritten each other", remedy)
+    yield _onnx_provider()
     findings = [probe(index) for index in range(count or 1)]
     yield from dict.fromkeys(findings)  # a driver's problem is the same for all GPUs
     for index, finding in enumerate(findings):
         if finding.verdict is Verdict.GOOD:
             yield _kernels(torch.device("cuda", index))
+
+
+def _onnx_provider() -> Finding:
+    from zoofleet.worker.plans.engines.onnx_runtime import import_onnxruntime
+    from zoofleet.worker.runtime.onnx.sessions import CUDA
+
+    remedy = "pip uninstall onnxruntime onnxruntime-gpu, then pip install '.[gpu]'"
+    if all(any(distributions(name=name)) for name in ("onnxruntime", "onnxruntime-gpu")):
+        return Finding("ONNX Runtime", Verdict.RISK, "its CPU and GPU packages have overwritten each other", remedy)
+    try:
+        providers = import_onnxruntime().get_available_providers()
+    except (ImportError, AttributeError) as error:  # uninstalling one of the two packages leaves an empty module
+        return Finding("ONNX Runtime", Verdict.BROKEN, f"it cannot be loaded: {error}", remedy)
+    if CUDA not in providers:
+        return Finding("ONNX Runtime", Verdict.RISK, "it has no CUDA provider, so ONNX models run on the CPU", remedy)
+    return Finding("ONNX Runtime", Verdict.GOOD, "it has the CUDA provider; 'zoofleet doctor --gpu' tests it")
 
 
 def _kernels(device: torch.device) -> Finding:

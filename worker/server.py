@@ -17,6 +17,7 @@ import resource
 import secrets
 import socket
 import time
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NoReturn
 
 import grpc.aio
@@ -55,6 +56,7 @@ from zoofleet.worker.runtime.cache.host_offload import HostTier
 from zoofleet.worker.runtime.cache.model_cache import Residency
 from zoofleet.worker.runtime.device.devices import device_memory, divide_memory, find_device, free_memory, runs_on
 from zoofleet.worker.runtime.device.memory import trim_pinned
+from zoofleet.worker.video.frames import hardware_decoding_failed
 
 if TYPE_CHECKING:
     from zoofleet._serving.telemetry.metrics import MetricsServer
@@ -96,6 +98,7 @@ class Worker:
 
     Args:
         config: the worker's settings.
+        unused_gpus: the GPUs that were skipped when its device was chosen, each with the reason and the remedy.
 
     Attributes:
         name: the worker's resource name, `workers/{worker}`.
@@ -106,13 +109,14 @@ class Worker:
         InternalError: the device does not compute what a CPU does.
     """
 
-    def __init__(self, config: WorkerConfig) -> None:
+    def __init__(self, config: WorkerConfig, unused_gpus: Sequence[str] = ()) -> None:
         host = config.address.rpartition(":")[0]
         if config.schedulers and config.advertise_address is None and host in _WILDCARDS:
             raise InvalidArgumentError(
                 f"address is {config.address!r}, which schedulers cannot connect to; set advertise_address too"
             )
-        self._device = find_device(config.device)
+        self._unused_gpus = list(unused_gpus)
+        self._device = find_device(config.device, self._unused_gpus.append)
         self._kernels = verify_kernels(self._device)
         self._config = config = dataclasses.replace(config, device=str(self._device))
         self.name = worker_name(config.name or f"{_host_id()}-{os.getpid()}-{secrets.token_hex(3)}")
@@ -132,6 +136,8 @@ class Worker:
         self._vision = VisionService(config, self._pipeline, self._residency, self._files, self._draining)
         self._weights = WorkerWeights(config, lambda: [resident.name for resident in self._residency.residents])
         self._residency.fetch = self._weights.fetch
+        if config.on_cuda:
+            self._residency.on_load = self._beat  # so that even a short command hears of a fallback to the CPU
         self._add_services()
         self._registrations: list[Registration] = []
         self._parts = Parts()
@@ -226,6 +232,7 @@ class Worker:
             device_bytes_used=memory.used,
             device_bytes_total=memory.total,
             device_bytes_reserved=memory.reserved,
+            hardware_decoding_failed=hardware_decoding_failed(),
             draining=self._draining.is_set(),
             direct_load=self._pipeline.batcher.measurements.direct_load(time.monotonic()),
         )
@@ -339,6 +346,7 @@ class Worker:
             max_inflight_items=self._config.resolved_inflight_items(),
             memory_budget_bytes=self._residency.budget,
             kernels=self._kernels,
+            unused_gpus=self._unused_gpus,
             serves_extended_tasks=True,
             feature_level=LEVEL,
         )
@@ -367,12 +375,13 @@ async def serve(config: WorkerConfig) -> None:
         InvalidArgumentError: the device is not there, or the address is a wildcard and there is none to advertise.
         UnavailableError: the address is taken, or is not this machine's.
     """
-    config = dataclasses.replace(config, device=str(find_device(config.device)))
+    unused_gpus = os.environ.get("ZOOFLEET_UNUSED_GPUS", "").splitlines()  # from `zoofleet up`
+    config = dataclasses.replace(config, device=str(find_device(config.device, unused_gpus.append)))
     if not config.on_cuda:
         reuse_large_blocks()
     gc.set_threshold(_YOUNG_OBJECTS)
     _allow_open_files(_FILES_PER_ITEM * config.resolved_inflight_items())
     try:
-        await serve_until_signal(Worker(config))
+        await serve_until_signal(Worker(config, unused_gpus))
     except DeviceHungError:
         os._exit(HUNG_EXIT_CODE)  # the interpreter, and CUDA, would wait for the device's thread

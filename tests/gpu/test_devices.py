@@ -17,6 +17,7 @@ from zoofleet._local import up
 from zoofleet._serving.findings import Verdict
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.worker.doctor import look_at_devices
+from zoofleet.worker.plans.engines.onnx_runtime import import_onnxruntime
 from zoofleet.worker.runtime.device.devices import find_device
 from zoofleet.worker.server import POISONED_EXIT_CODE
 
@@ -36,7 +37,9 @@ def test_an_unusable_gpu_is_reported_with_its_remedy(gpu, fault, remedy, caplog)
     vars(gpu).update(fault)
     with pytest.raises(FailedPreconditionError, match=remedy):
         find_device("cuda:1")
-    assert find_device("auto").type == "cpu"
+    unused = []
+    assert find_device("auto", unused.append).type == "cpu"
+    assert [remedy in each for each in unused] == [True, True]
     assert remedy in caplog.text
     findings = [finding for finding in look_at_devices() if finding.subject == "CUDA"]
     assert findings
@@ -50,8 +53,16 @@ async def test_up_uses_only_gpus_that_work(driver, devices, tmp_path, monkeypatc
     code = f"gpu.driver_version = {driver}\nimport runpy\nrunpy.run_module({up._PROBE[-1]!r}, run_name='__main__')"
     monkeypatch.setattr(up, "_PROBE", running(code))
     monkeypatch.setattr(shutil, "which", lambda name: name)
-    assert await up._devices(Console(), up.UpConfig(port=0, data_dir=tmp_path)) == devices
+    chosen, unused = await up._devices(Console(), up.UpConfig(port=0, data_dir=tmp_path))
+    assert chosen == devices and sum(OLD_DRIVER in each for each in unused) == 2 * (devices == ["cpu"])
     assert (OLD_DRIVER in capsys.readouterr().out) == (devices == ["cpu"])
+
+
+def test_plain_doctor_checks_the_cuda_provider(gpu, monkeypatch):
+    for provider, verdict in (("CPUExecutionProvider", Verdict.RISK), ("CUDAExecutionProvider", Verdict.GOOD)):
+        monkeypatch.setattr(import_onnxruntime(), "get_available_providers", [provider].copy)
+        finding = next(each for each in look_at_devices() if each.subject == "ONNX Runtime")
+        assert finding.verdict is verdict and ("'.[gpu]'" in finding.remedy) == (verdict is Verdict.RISK)
 
 
 async def test_two_workers_keep_to_their_own_gpus(gpu):

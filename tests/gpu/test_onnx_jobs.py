@@ -9,6 +9,7 @@ import pytest
 from tests.support import onnx_graphs as graphs
 from tests.support import stand_in
 from tests.support.cluster import Cluster
+from tests.support.forked import PYTHON
 from tests.support.scheduler.redis_servers import Node
 from tests.support.stand_in.faults import PROVIDER, VARIABLE, Faults
 from tests.support.waiting import block_until
@@ -156,6 +157,16 @@ def test_a_lasting_cause_moves_the_model_to_the_cpu_visibly(cluster, is_loaded):
     assert cluster.faults.starts == 1
     model.shows("ONNX Runtime CPU fallback")
     assert f"{model.pinned} runs on the CPU: the CUDA provider failed" in (cluster.folder / "cluster.log").read_text()
+
+
+def test_submit_names_the_gpu_and_the_fallback_of_its_model(cluster, tmp_path):
+    model = Model(cluster).task.model
+    (tmp_path / "red.png").write_bytes(IMAGES[0])
+    command = [PYTHON, "-m", "zoofleet", "submit", "red.png", "-m", model, "-a", cluster.address]
+    with cluster.faults("no_cudnn"):
+        run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=True)
+    assert "Device: cuda:0 [" in run.stderr and "Device" not in run.stdout
+    assert run.stderr.count(f"warning: {model} runs on the CPU: the CUDA provider failed") == 1
 
 
 def test_a_worker_whose_gpu_is_lost_exits_and_its_successor_finishes_the_job(cluster, model):

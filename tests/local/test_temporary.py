@@ -11,6 +11,7 @@ from pathlib import Path
 import onnx
 import psutil
 import pytest
+import torch
 from pycocotools.coco import COCO
 from tests.support import onnx_graphs as graphs
 from tests.support.client.up import WAIT, Up
@@ -167,8 +168,15 @@ def test_an_interrupt_keeps_the_finished_results_of_a_table():
     assert job.committed_count <= errors.null_count < 302
 
 
-def test_a_table_in_a_bucket(s3):  # noqa: F811
-    submit("--out", "s3://bucket/table", "--output-format", "delta")
+def test_a_table_in_a_bucket_on_a_machine_whose_gpu_torch_cannot_use(s3, tmp_path, monkeypatch):  # noqa: F811
+    Path("nvidia-smi").write_text("#!/bin/sh\necho 'GPU 0: NVIDIA L4'\n")
+    Path("nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "63")
+    monkeypatch.delenv("ZOOFLEET_DEVICE")
+    printed = submit("--out", "s3://bucket/table", "--output-format", "delta")
+    assert "Device: cpu\nwarning: not using cuda:0: " in printed
+    assert torch.version.cuda or "was built without CUDA; install a CUDA wheel" in printed
     assert categories("s3://bucket/table") == [["red"], ["green"]]
     assert not Path("s3:").exists() and not Path("out").exists()
 

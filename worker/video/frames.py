@@ -26,7 +26,15 @@ from zoofleet.worker.ffmpeg.decode_file import Decoding, decode_file
 from zoofleet.worker.video.decoder_client import DecoderProcess, DecoderThread
 from zoofleet.worker.video.uri_reader import read_video
 
-__all__ = ["MAX_PIXELS", "STARTED_FRAMES", "DecodedFrames", "TakenFrame", "VideoFrames", "lookahead"]
+__all__ = [
+    "MAX_PIXELS",
+    "STARTED_FRAMES",
+    "DecodedFrames",
+    "TakenFrame",
+    "VideoFrames",
+    "hardware_decoding_failed",
+    "lookahead",
+]
 
 _log: Final = logging.getLogger(__name__)
 
@@ -46,8 +54,12 @@ class _Hardware:
         self._slots = threading.Semaphore(4)
         self._retry_time = 0.0
 
+    @property
+    def has_failed(self) -> bool:
+        return time.monotonic() < self._retry_time
+
     def acquire(self) -> bool:
-        return time.monotonic() >= self._retry_time and self._slots.acquire(blocking=False)
+        return not self.has_failed and self._slots.acquire(blocking=False)
 
     def release(self) -> None:
         self._slots.release()
@@ -60,6 +72,11 @@ class _Hardware:
 
 
 _hardware: Final = _Hardware()
+
+
+def hardware_decoding_failed() -> bool:
+    """Return whether videos are decoded on the CPU for now, because the GPU's decoder has failed."""
+    return _hardware.has_failed
 
 
 def lookahead(image: Image.Image, limit: int = STARTED_FRAMES) -> int:

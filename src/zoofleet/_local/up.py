@@ -130,7 +130,7 @@ async def up(config: UpConfig) -> int:
         http = {}
         if config.http_port is not None:
             http[_HTTP_ADDRESS] = f"127.0.0.1:{_free_port(config.http_port, stack, '--http-port')}"
-        devices = await _devices(console, config)
+        devices, unused_gpus = await _devices(console, config)
         redis: RedisServer | None = None
         scheduler = {_REDIS_URL: config.redis_url or ""}
         if config.redis_url is None:
@@ -141,7 +141,7 @@ async def up(config: UpConfig) -> int:
             # Schedulers elsewhere that share another Redis would not see this directory.
             blobs = str(config.data_dir.absolute() / "blobs")
             scheduler = {_REDIS_URL: redis.url, _BLOB_URI: os.environ.get(_BLOB_URI, blobs)}
-        cluster = _Cluster(console, address, status_address, scheduler | http, devices, config)
+        cluster = _Cluster(console, address, status_address, scheduler | http, devices, unused_gpus, config)
         return await cluster.run(redis, config)
 
 
@@ -173,18 +173,19 @@ def _status_port(port: int | None, stack: ExitStack) -> int:
         return _free_port(0, stack)
 
 
-async def _devices(console: Console, config: UpConfig) -> list[str]:
-    """Return the device of each worker."""
+async def _devices(console: Console, config: UpConfig) -> tuple[list[str], list[str]]:
+    """Return the device of each worker, and the unusable GPUs with their reasons."""
     if config.device is not None:
-        return [config.device] * (config.workers or 1)
-    gpus = []
+        return [config.device] * (config.workers or 1), []
+    gpus, unused = [], []
     for index, problem in enumerate(await _probe_gpus() if shutil.which("nvidia-smi") else ()):
         if problem is None:
             gpus.append(f"cuda:{index}")
         else:
             say(console, f"Not using cuda:{index}: {problem}")
+            unused.append(f"cuda:{index}: {problem}")
     devices = gpus or ["cpu"]
-    return [devices[i % len(devices)] for i in range(config.workers or len(devices))]
+    return [devices[i % len(devices)] for i in range(config.workers or len(devices))], unused
 
 
 async def _probe_gpus() -> list[str | None]:
@@ -207,6 +208,7 @@ class _Cluster:
         status_address: host:port of its status page. Empty for none.
         scheduler: settings of the scheduler, by their variables.
         devices: the device of each worker.
+        unused_gpus: the unusable GPUs with their reasons, which the workers report to clients.
         config: the settings of all of it.
     """
 
@@ -217,6 +219,7 @@ class _Cluster:
         status_address: str,
         scheduler: dict[str, str],
         devices: list[str],
+        unused_gpus: list[str],
         config: UpConfig,
     ) -> None:
         self._console = console
@@ -239,6 +242,7 @@ class _Cluster:
             settings | scheduler,
         )
         environment = {name: value for name, value in settings.items() if name not in _NOT_FOR_WORKERS}
+        environment["ZOOFLEET_UNUSED_GPUS"] = "\n".join(unused_gpus)
         self._workers = []
         for i, device in enumerate(devices):
             name = f"worker-{i}" if len(devices) > 1 else "worker"

@@ -547,6 +547,8 @@ class Worker:
         kernels: where the operators' kernels come from, in words, or why a GPU has none and copies to the CPU. Empty
             if the worker does not say.
         pool: the worker's pool.
+        unused_gpus: the GPUs of its machine that were skipped as unusable, each with the reason and the remedy.
+        hardware_decoding_failed: whether it decodes videos on the CPU for now, because the GPU's decoder has failed.
     """
 
     name: str
@@ -570,6 +572,8 @@ class Worker:
     heartbeat_time: datetime | None
     kernels: str = ""
     pool: str = DEFAULT_POOL
+    unused_gpus: tuple[str, ...] = ()
+    hardware_decoding_failed: bool = False
 
     @classmethod
     def from_proto(cls, proto: fleet_pb2.Worker) -> Worker:
@@ -600,5 +604,7 @@ class Worker:
             register_time=_time(proto, "register_time"),
             heartbeat_time=_time(proto, "heartbeat_time"),
             kernels=proto.kernels,
+            unused_gpus=tuple(proto.unused_gpus),
+            hardware_decoding_failed=status.hardware_decoding_failed,
             pool=proto.pool or DEFAULT_POOL,
         )

@@ -67,6 +67,7 @@ class Worker(message.Message):
     SERVES_EXTENDED_TASKS_FIELD_NUMBER: builtins.int
     POOL_FIELD_NUMBER: builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: builtins.int
+    UNUSED_GPUS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """`workers/{worker}`, chosen by the worker; unique to the process."""
     address: builtins.str
@@ -111,6 +112,10 @@ class Worker(message.Message):
     def heartbeat_time(self) -> timestamp_pb2.Timestamp:
         """Output only."""
 
+    @builtins.property
+    def unused_gpus(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """GPUs of its machine that were skipped when its device was chosen automatically, each as `cuda:N: REASON; REMEDY`."""
+
     def __init__(
         self,
         *,
@@ -130,10 +135,11 @@ class Worker(message.Message):
         serves_extended_tasks: builtins.bool = ...,
         pool: builtins.str = ...,
         feature_level: builtins.int = ...,
+        unused_gpus: abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["heartbeat_time", b"heartbeat_time", "register_time", b"register_time", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "device", b"device", "feature_level", b"feature_level", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "pool", b"pool", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "device", b"device", "feature_level", b"feature_level", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "pool", b"pool", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "unused_gpus", b"unused_gpus", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -155,6 +161,7 @@ class WorkerStatus(message.Message):
     DEVICE_BYTES_RESERVED_FIELD_NUMBER: builtins.int
     DIRECT_LOAD_FIELD_NUMBER: builtins.int
     NEWER_MODELS_FIELD_NUMBER: builtins.int
+    HARDWARE_DECODING_FAILED_FIELD_NUMBER: builtins.int
     inflight_items: builtins.int
     """Items received and not answered yet."""
     item_count: builtins.int
@@ -177,6 +184,8 @@ class WorkerStatus(message.Message):
     """
     direct_load: builtins.float
     """Share of the last 30 seconds, 0 to 1, that the device spent on work outside jobs. Older workers do not set it."""
+    hardware_decoding_failed: builtins.bool
+    """Whether it decodes videos on the CPU for now, because the GPU's decoder has failed."""
     @builtins.property
     def loaded_models(self) -> containers.RepeatedCompositeFieldContainer[models_pb2.LoadedModel]:
         """In memory now."""
@@ -206,10 +215,11 @@ class WorkerStatus(message.Message):
         device_bytes_reserved: builtins.int = ...,
         direct_load: builtins.float | None = ...,
         newer_models: abc.Iterable[models_pb2.LoadedModel] | None = ...,
+        hardware_decoding_failed: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "direct_load", b"direct_load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "device_bytes_reserved", b"device_bytes_reserved", "device_bytes_total", b"device_bytes_total", "device_bytes_used", b"device_bytes_used", "direct_load", b"direct_load", "draining", b"draining", "error_count", b"error_count", "inflight_items", b"inflight_items", "item_count", b"item_count", "loaded_models", b"loaded_models", "newer_models", b"newer_models", "resident_bytes", b"resident_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "device_bytes_reserved", b"device_bytes_reserved", "device_bytes_total", b"device_bytes_total", "device_bytes_used", b"device_bytes_used", "direct_load", b"direct_load", "draining", b"draining", "error_count", b"error_count", "hardware_decoding_failed", b"hardware_decoding_failed", "inflight_items", b"inflight_items", "item_count", b"item_count", "loaded_models", b"loaded_models", "newer_models", b"newer_models", "resident_bytes", b"resident_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__direct_load: _TypeAlias = typing.Literal["direct_load"]  # noqa: Y015
     _WhichOneofArgType__direct_load: _TypeAlias = typing.Literal["_direct_load", b"_direct_load"]  # noqa: Y015

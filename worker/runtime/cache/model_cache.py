@@ -155,6 +155,8 @@ class Residency:
         """Runs a model once before its first use."""
         self.check_device: Callable[[BaseException], object] = lambda _: None
         """Called in a thread after an unexpected error. Ends the process if the device is lost."""
+        self.on_load: Callable[[], object] = lambda: None
+        """Called when a model has been loaded."""
         self.on_custom_unload: Callable[[ModelName], object] = lambda _: None
         """Called when custom weights are unloaded. There is no limit to their number, so nothing is kept of them."""
         self._loop = asyncio.get_running_loop()
@@ -343,6 +345,7 @@ class Residency:
         self._residents[name] = Resident(runner.name if name.is_custom else name, runner, model_bytes)
         del self._reserved[name]
         _log.info("loaded %s: %.1f MB", name, size / 1e6)
+        self.on_load()
 
     async def _build(self, name: ModelName) -> Runner[Any]:
         """Put a model on the device, evicting idle models while that runs out of memory."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -12,7 +13,7 @@ import torch
 from zoofleet._catalog import BuilderInfo
 from zoofleet._serving.host_memory import host_memory
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
-from zoofleet.worker.runtime.device.gpu_probe import problem
+from zoofleet.worker.runtime.device.gpu_probe import gpu_count, problem
 from zoofleet.worker.runtime.device.memory import claim_share
 
 _log: Final = logging.getLogger(__name__)
@@ -21,18 +22,21 @@ _BUDGET_SHARE: Final = 0.6
 """Share of the free memory that models may take by default; the rest is for inputs, activations and outputs."""
 
 
-def find_device(name: str) -> torch.device:
+def find_device(name: str, on_unused: Callable[[str], object] = lambda _: None) -> torch.device:
     """Return the device of a name that `WorkerConfig.device` accepts: `auto`, `cpu`, `cuda` or `cuda:N`.
+
+    `on_unused` gets each GPU that `auto` skips, with the reason and the remedy.
 
     Raises:
         InvalidArgumentError: this machine has no such CUDA device.
         FailedPreconditionError: torch cannot use it. The message names the remedy.
     """
     if name == "auto":
-        for index in range(torch.cuda.device_count()):
+        for index in range(gpu_count()):
             if (reason := problem(index)) is None:
                 return torch.device("cuda", index)
             _log.warning("not using cuda:%d: %s", index, reason)
+            on_unused(f"cuda:{index}: {reason}")
         return torch.device("cpu")
     if name == "cpu":
         return torch.device("cpu")

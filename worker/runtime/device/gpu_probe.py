@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import subprocess
 import warnings
 from typing import Final
 
@@ -16,12 +18,24 @@ from zoofleet._serving.findings import Finding, Verdict
 from zoofleet.models.ops._cuda import driver_version
 from zoofleet.worker.runtime.device.memory import is_out_of_memory
 
-__all__ = ["probe", "problem"]
+__all__ = ["gpu_count", "probe", "problem"]
 
 _MIN_DRIVERS: Final = {12: 525, 13: 580}
 """The oldest NVIDIA driver for each major version of CUDA, from the CUDA Toolkit release notes."""
 
 _WHEELS: Final = "https://pytorch.org"
+
+
+def gpu_count() -> int:
+    """Return the number of GPUs to probe. If torch sees none, as its CPU build does, one stands for the machine's."""
+    if (count := torch.cuda.device_count()) or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1", "NoDevFiles"):
+        return count
+    try:
+        listed = subprocess.run(["nvidia-smi", "-L"], capture_output=True, timeout=10, check=False).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return 0
+    # After a driver upgrade, the versions mismatch until the next boot.
+    return int(b"GPU 0:" in listed or b"version mismatch" in listed)
 
 
 def probe(index: int) -> Finding:
@@ -91,4 +105,4 @@ def _first_line(error: Exception) -> str:
 
 
 if __name__ == "__main__":
-    print(json.dumps([problem(index) for index in range(torch.cuda.device_count())]))  # noqa: T201
+    print(json.dumps([problem(index) for index in range(gpu_count())]))  # noqa: T201

@@ -1,0 +1,54 @@
+"""Commands name the devices of their workers, and warn of each fallback once."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from zoofleet import Worker
+from zoofleet._cli.devices import DeviceReport
+from zoofleet.errors import PermissionDeniedError, UnavailableError, UnimplementedError
+from zoofleet.v1 import fleet_pb2
+
+GPU = "cuda:0 [NVIDIA L4]"
+
+
+def fleet(*workers):
+    defaults = {"state": "STATE_READY", "device": GPU, "builders": ["resnet50", "onnx_detector"]}
+    listed = [Worker.from_proto(fleet_pb2.Worker(**defaults | each)) for each in workers]
+    return Mock(list_workers=lambda: listed, get_weights=lambda name, tenant: Mock(pinned_model=f"{tenant}/{name}"))
+
+
+def test_only_workers_that_can_run_the_models_count(capsys):
+    report = DeviceReport(["resnet50@random"], pool="default")
+    assert report.update(fleet())
+    report.update(fleet({}, {}, {"device": "cpu"}, {"pool": "other"}, {"state": "STATE_DRAINING"}, {"builders": []}))
+    assert capsys.readouterr() == ("", f"Device: {GPU} (2 workers), cpu\n")
+
+
+def falling_back(model):
+    plan = {"name": "ONNX Runtime CPU fallback", "message": "no CUDA provider", "state": 2, "precision": 1}
+    return {"status": {"loaded_models": [{"model": model, "plans": [plan]}]}}
+
+
+@pytest.mark.parametrize(
+    ("worker", "remedy"),
+    [
+        ({"unused_gpus": ["cuda:1: too old; update the driver"]}, "update the driver"),
+        ({"kernels": "CPU, with copies: no NVRTC"}, "doctor --gpu"),
+        ({"status": {"hardware_decoding_failed": True}}, "NVIDIA_DRIVER_CAPABILITIES"),
+        (falling_back("acme/onnx_detector@mine"), "pip install '.[gpu]'"),
+    ],
+)
+def test_a_fallback_is_reported_once_with_its_remedy(worker, remedy, capsys):
+    report = DeviceReport(["resnet50", "onnx_detector@mine"], tenant="acme", decodes_video=True)
+    for client in (fleet(falling_back("acme/onnx_detector@other")), fleet(worker, worker), fleet(worker)):
+        assert report.update(client)
+    _, warning = capsys.readouterr().err.splitlines()
+    assert warning.startswith("warning: ") and remedy in warning
+
+
+@pytest.mark.parametrize("error", [PermissionDeniedError, UnimplementedError, UnavailableError])
+def test_a_refused_list_does_not_fail_the_command(error, capsys):
+    client = Mock(list_workers=Mock(side_effect=error("refused")))
+    assert DeviceReport(["resnet50"]).update(client) == (error is UnavailableError)
+    assert ("role 'read'" in capsys.readouterr().err) == (error is PermissionDeniedError)

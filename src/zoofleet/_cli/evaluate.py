@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from zoofleet._cli.connection import connect, is_temporary, reach
+from zoofleet._cli.connection import connect, is_temporary, reach, start_early
 from zoofleet._cli.console import Bar, escape, printable, progress, stderr, stdout, table
+from zoofleet._cli.devices import reporting_devices
 from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.tasks import takes_task_options, tasks_of
@@ -125,6 +126,7 @@ def evaluate(
 
     The exit code is 1 if some items failed; the metrics exclude them.
     """
+    start_early(context)
     from zoofleet._evaluate import Evaluation, open_dataset, require_matplotlib, require_task, save_plots
     from zoofleet._wire.kinds import kind_of
 
@@ -187,7 +189,7 @@ def _run(context: typer.Context, dataset: Dataset) -> Evaluation:
 
     total = len(dataset.samples)
     jobs: tuple[str, ...] = ()
-    with connect(reach(context)) as client:
+    with connect(reach(context)) as client, reporting_devices(context, [dataset.task]):
         try:
             with progress() as bars:
                 sending, results = Bar(bars, "Sending", total, "items"), Bar(bars, "Results", total, "results")

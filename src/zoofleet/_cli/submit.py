@@ -10,6 +10,7 @@ import typer
 
 from zoofleet._cli.connection import connect, is_temporary, reach, start_early
 from zoofleet._cli.console import escape, stderr, stdout, warn
+from zoofleet._cli.devices import reporting_devices
 from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import (
     Address,
@@ -274,7 +275,7 @@ def submit(
         annotate_limit=annotate_limit,
         detach=detach,
     )
-    with connect(reach(context), pool=pool) as client:
+    with connect(reach(context), pool=pool) as client, reporting_devices(context, tasks):
         print_threshold(tasks)
         succeeded = run_submission(client, submission, is_temporary=is_temporary(context))
     for line in found.skipped:

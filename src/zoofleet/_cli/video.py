@@ -13,6 +13,7 @@ import typer
 from zoofleet._cli.connection import connect, reach, start_early
 from zoofleet._cli.console import Bar, escape, progress, stdout, warn
 from zoofleet._cli.counts import Totals
+from zoofleet._cli.devices import reporting_devices
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import (
@@ -108,6 +109,7 @@ def video(
                 closing(AnnotatedVideo(file, picture, models, regions_of(tasks), tasks[0].video_stream))
             )
         client = stack.enter_context(connect(reach(context), pool=pool))
+        stack.enter_context(reporting_devices(context, [each.task for each in tasks]))
         print_threshold([each.task for each in tasks])
         bar = Bar(stack.enter_context(progress()), "Analyzed", None, "s of video")
         duration = _duration(file) if file else 0.0

@@ -193,3 +193,14 @@ def test_a_state_dict_of_timms_efficientnet_names_its_export():
     state = {"conv_stem.weight": torch.zeros(32, 3, 3, 3), "classifier.weight": torch.zeros(3, 1280)}
     with pytest.raises(InvalidWeightsError, match=r"no other builder.*save_for_hf"):
         fit("efficientnet_b0", state, CustomConfig("acme", ""), Choices())
+
+
+@pytest.mark.usefixtures("found")
+def test_timms_inception_has_no_input_transform(tmp_path):
+    likes = [fetch_checkpoint(save_training(arch), tmp_path, None).like for arch in ("inception_v3", "resnet18")]
+    assert likes == ["random", ""]
+
+
+def test_the_hash_of_the_content_is_that_of_0_5(found):
+    save_yolo("best.onnx")
+    assert found("best.onnx").name.endswith("--78a7befde2fb")

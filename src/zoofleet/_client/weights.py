@@ -208,6 +208,7 @@ class WeightsCalls(Connection):
             spec.keypoint_names.extend(keypoint_names or found.labels.keypoint_names)
             spec.preprocessing.CopyFrom(preprocessing_to_proto(found.preprocessing))
             spec.activation = found.activation
+            spec.like = like or found.like
             if name.is_onnx:
                 spec.onnx.CopyFrom(recipe_to_proto(found.recipe))
             checked_spec(spec)
@@ -360,6 +361,7 @@ def _fetch_checkpoint(
         preprocessing=checkpoint.overridden(given.preprocessing),
         labels=given.labels if given.labels.names else checkpoint.labels,
         notes=checkpoint.notes,
+        like=checkpoint.like,
     )
 
 

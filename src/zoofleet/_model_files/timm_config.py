@@ -54,6 +54,11 @@ class Checkpoint:
         name = _ALIASES.sub("", self.architecture)
         return name if name in _catalog.builders() else ""
 
+    @property
+    def like(self) -> str:
+        """The weight set to follow, if any. timm's Inception lacks the published one's input transform."""
+        return _catalog.RANDOM if self.builder == "inception_v3" else ""
+
     def check_builder(self, builder: str) -> None:
         """Raise InvalidArgumentError for another architecture, which may have the same keys as the builder."""
         if (name := _ALIASES.sub("", self.architecture)) not in ("", builder):

@@ -26,6 +26,7 @@ class Description:
             user must give these fields.
         notes: for the user, which files were read.
         proof: the file with the answers of the library that exported it. None if there is none.
+        like: the weight set that a checkpoint implies. Not in the `repr`, which the names of models hash.
     """
 
     recipe: OnnxRecipe = field(default_factory=OnnxRecipe)
@@ -35,3 +36,4 @@ class Description:
     doubts: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     proof: Path | None = None
+    like: str = field(default="", repr=False)

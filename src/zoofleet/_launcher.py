@@ -10,11 +10,15 @@ child, so it imports only the standard library.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import gc
+import importlib
 import os
 import runpy
 import signal
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -96,6 +100,27 @@ def limit_memory(size: int, *, is_final: bool = False) -> None:
         resource.setrlimit(resource.RLIMIT_DATA, (size, size if is_final else hard))
 
 
+@contextlib.contextmanager
+def importing() -> Iterator[None]:
+    """Pause garbage collection during large imports, whose objects live as long as the process."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        # This pair moves all objects to the oldest generation, so that the next collection does not scan them.
+        if not gc.get_freeze_count():
+            gc.freeze()
+            gc.unfreeze()
+        if was_enabled:
+            gc.enable()
+
+
+def skip_final_collection() -> None:
+    """Let the process exit without collecting its modules. Exit handlers still run."""
+    atexit.register(gc.freeze)
+
+
 def _main() -> None:
     _, memory, *sys.argv = sys.argv
     limit_memory(int(memory))
@@ -105,9 +130,13 @@ def _main() -> None:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         with contextlib.suppress(OSError):
             Path("/proc/self/oom_score_adj").write_text("1000")
+    skip_final_collection()
     if sys.argv[0].endswith(".py"):
         runpy.run_path(sys.argv[0], run_name="__main__")
     else:
+        with importing():
+            importlib.import_module(sys.argv[0])
+        del sys.modules[sys.argv[0]]  # only what it imports was wanted: it runs as `__main__`
         runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from zoofleet._cli.garbage import importing
 from zoofleet._cli.options import local_path
 from zoofleet._cli.settings import settings_from, takes, written_as
 from zoofleet._compat.deprecation import warn
+from zoofleet._launcher import importing
 from zoofleet._portable import require_linux
 from zoofleet._wire.address import DEFAULT_PORT
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError

@@ -58,7 +58,7 @@ _WEBHOOK_PREFIXES: Final = SchedulerConfig.describe("webhook_prefixes").variable
 _OF_OTHER_CLUSTERS: Final = ("ZOOFLEET_TOKEN", *(setting.variable for setting in settings_of(SecuritySettings)))
 """Variables that programs here must not see: they are for servers elsewhere, and here the kernel says who calls."""
 
-_PROBE: Final = _launcher.command("zoofleet.worker.runtime.device.gpu_probe", memory=None)
+_PROBE: Final = _launcher.command("zoofleet.worker.runtime.device.gpu_probe", memory=sys.maxsize)
 
 _WRITABLE: Final = "file:/// s3:// gs:// az://"
 _EVERYWHERE: Final = f"{_WRITABLE} http:// https:// rtsp:// rtsps://"

@@ -9,7 +9,7 @@ demo:
 	scripts/demo
 
 test: install
-	scripts/test -m "not slow"
+	NICENESS=0 scripts/test -m "not slow" --numprocesses 3
 
 test-all: install
 	scripts/test --numprocesses 3

@@ -40,6 +40,7 @@ def pytest_configure(config: pytest.Config) -> None:
     WorkerConfig.__init__ = partialmethod(WorkerConfig.__init__, exact_engine="eager")  # the same in this process
     if hasattr(config, "workerinput"):
         os.environ.pop("GLIBC_TUNABLES", None)  # see scripts/test
+        gc.disable()  # until the tests are collected
     forked.install()
 
 
@@ -47,6 +48,8 @@ def pytest_collection_finish() -> None:
     """Keep modules and collected tests out of garbage collections, which every model unload triggers."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(20_000)  # with the default of 700, collections take 6% of the suite's CPU time
+    gc.enable()
 
 
 @pytest.fixture(autouse=True)

@@ -459,6 +459,7 @@ class SchedulerConfig(LimitSettings):
         "A temporary cluster sets 10 seconds, because its queue ends with its command.",
         unit="seconds",
         minimum=0,
+        panel=_OUTPUTS,
     )
     output_timeout: float = setting(
         24 * _HOUR,

@@ -2,26 +2,31 @@
 
 import json
 import os
-import shutil
+import select
 import signal
 import subprocess
 import sys
+import threading
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
-import onnx
 import psutil
 import pytest
 import torch
 from pycocotools.coco import COCO
 from tests.support import onnx_graphs as graphs
 from tests.support.client.up import WAIT, Up
+from tests.support.colored_photos import photo, save_detector
 from tests.support.s3 import s3  # noqa: F401
+from tests.support.video_files import video
 from tests.support.waiting import block_until
 
 from zoofleet import Client, JobState, Task, local_cluster, read_output
 from zoofleet._cli.connection import _listens
 from zoofleet._wire.address import DEFAULT_ADDRESS
-from zoofleet.errors import UnknownModelError, UnknownWeightsError
+from zoofleet.errors import UnknownModelError, UnknownWeightsError, ZoofleetError
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -47,10 +52,7 @@ def folder(redis_installed, tmp_path, monkeypatch):
 
 
 def save_yolo(*names):
-    model = onnx.load_from_string(graphs.yolo())
-    metadata = {"task": "detect", "end2end": "False", "imgsz": "[64, 64]", "stride": "32"}
-    onnx.helper.set_model_props(model, metadata | {"names": str(dict(enumerate(names)))})
-    onnx.save(model, "Best Model.onnx")
+    save_detector("Best Model.onnx", *names)
 
 
 def processes():
@@ -138,34 +140,93 @@ def test_it_shares_models_with_up_but_not_jobs(tmp_path):
             up.stop(signal.SIGTERM)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_it_ends_with_the_command(number):
-    for place in range(300):
-        shutil.copy("photos/1.png", f"photos/copy-{place}.png")
-    command = start("submit", "photos", "-m", "resnet50@random", "--no-annotate")
-    results = Path("out/results.jsonl")
-    block_until(lambda: command.poll() is not None or (results.exists() and results.stat().st_size), "no result")
+@pytest.fixture
+def site(monkeypatch):
+    """`urls.txt` lists 150 photos on a slow web server, which counts its answers."""
+    state, turn = SimpleNamespace(count=0, delay=0.2), threading.Lock()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            data = photo(int(Path(self.path).stem))
+            with turn, suppress(OSError):
+                if select.select([self.connection], [], [], state.delay)[0]:
+                    return  # the worker is gone
+                state.count += 1
+                self.send_response(200)
+                self.send_header("Content-Length", str(len(data)))
+                self.end_headers()
+                self.wfile.write(data)
+
+        def log_message(self, *_):
+            pass
+
+    monkeypatch.setenv("ZOOFLEET_URI_NETWORKS", "127.0.0.0/8")
+    monkeypatch.setenv("ZOOFLEET_CHUNK_ITEMS", "2")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        Path("urls.txt").write_text("".join(f"http://127.0.0.1:{server.server_port}/{n}.png\n" for n in range(150)))
+        yield state
+        server.shutdown()
+
+
+def committed_count():
+    """The results of the temporary cluster's jobs so far."""
+    for ready in Path("data/temporary").glob("*/ready"):
+        with suppress(OSError, ZoofleetError), Client(ready.read_text().strip(), retry_timeout=0) as client:
+            return sum(job.committed_count for job in client.list_jobs())
+    return 0
+
+
+def stored_count():
+    with suppress(ZoofleetError):
+        return read_output("out").num_rows
+    return 0
+
+
+def stop(command, number):
     command.send_signal(number)
     printed = finish(command, 130 if number == signal.SIGINT else -number)
-    if number == signal.SIGINT:
-        assert "the results are incomplete" in printed and "keeps running" not in printed
-    else:
+    if number == signal.SIGKILL:
         block_until(lambda: not processes(), "the cluster still runs")
+    else:
+        assert "the results are incomplete" in printed and "run the same command again" in printed
+        assert "keeps running" not in printed and not processes()
+    return printed
 
 
-def test_an_interrupt_keeps_the_finished_results_of_a_table():
-    for place in range(300):
-        shutil.copy("photos/1.png", f"photos/copy-{place}.png")
-    command = start("submit", "photos", "-m", "resnet50@random", "--out", "table", "--output-format", "delta")
-    block_until(lambda: list(Path("data/temporary").glob("*/ready")), "no cluster")
-    (ready,) = Path("data/temporary").glob("*/ready")
-    with Client(ready.read_text().strip()) as client:
-        block_until(lambda: any(job.committed_count for job in client.list_jobs()), "no result")
-        (job,) = client.list_jobs()
-    command.send_signal(signal.SIGINT)
-    assert "Writing the finished results" in finish(command, 130)
-    errors = read_output("table")["error"]
-    assert job.committed_count <= errors.null_count < 302
+@pytest.mark.parametrize(
+    ("form", "saving"), [("csv", [signal.SIGINT]), ("delta", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])]
+)
+def test_it_ends_with_the_command_which_then_resumes(site, monkeypatch, form, saving):
+    arguments = ("submit", "--manifest", "urls.txt", "-m", "Best Model.onnx", "--output-format", form)
+    for number in saving:
+        stored, command = stored_count(), start(*arguments)
+        block_until(committed_count if form == "delta" else stored_count, "no result")
+        finished = committed_count()
+        printed = stop(command, number)
+        assert form != "delta" or ("Writing the finished results" in printed and stored_count() >= stored + finished)
+    monkeypatch.setenv("ZOOFLEET_TABLE_COMMIT_INTERVAL", "0.5")
+    stored, command = stored_count(), start(*arguments)
+    block_until(lambda: stored_count() > stored, "nothing is stored while the job runs")
+    stop(command, signal.SIGKILL)
+    stored, site.delay, site.count = stored_count(), 0, 0
+    finish(start(*arguments))
+    assert site.count == 150 - stored > 0
+    found = sorted((int(Path(row["item"]).stem), set(row["categories"])) for row in read_output("out").to_pylist())
+    assert found == [(n, {name for name, step in (("red", 2), ("green", 3)) if not n % step}) for n in range(150)]
+
+
+@pytest.mark.parametrize(("form", "number"), [("jsonl", signal.SIGTERM), ("delta", signal.SIGKILL)])
+def test_it_keeps_the_job_of_a_video_for_the_repeated_command(form, number):
+    Path("long.mp4").write_bytes(video("mp4", "libx264", count=4000, options={"preset": "ultrafast"}))
+    arguments = ("submit", "long.mp4", "-m", "Best Model.onnx", "--output-format", form)
+    command = start(*arguments)
+    block_until(committed_count if form == "delta" else Path("out/.results.jsonl.unfinished").exists, "no result")
+    stop(command, number)
+    assert stored_count() < 4000
+    assert "Resuming jobs/" in finish(start(*arguments))
+    assert sorted(read_output("out")["frame"].to_pylist()) == list(range(4000))
+    assert [each.name for each in Path("data/temporary").iterdir() if each.is_dir()] == []
 
 
 def test_a_table_in_a_bucket_on_a_machine_whose_gpu_torch_cannot_use(s3, tmp_path, monkeypatch):  # noqa: F811

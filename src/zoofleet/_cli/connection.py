@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import socket
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import typer
@@ -107,6 +109,11 @@ def is_temporary(context: typer.Context) -> bool:
     return _TEMPORARY in context.meta
 
 
+def temporary_of(context: typer.Context) -> TemporaryCluster | None:
+    """Return the cluster that `reach` has started, if any."""
+    return _temporary(context) if is_temporary(context) else None
+
+
 def _has_cluster(context: typer.Context) -> bool:
     """Return whether a cluster is configured, or listens at the default address."""
     source = context.get_parameter_source("address")
@@ -123,7 +130,9 @@ def _temporary(context: typer.Context) -> TemporaryCluster:
     from zoofleet._local.temporary import TemporaryCluster
 
     if _STARTED not in context.meta:
-        context.meta[_STARTED] = context.with_resource(closing(TemporaryCluster()))
+        command = ascii((Path.cwd(), context.info_name, sorted(context.params.items())))
+        key = hashlib.sha256(command.encode()).hexdigest()
+        context.meta[_STARTED] = context.with_resource(closing(TemporaryCluster(key)))
     cluster: TemporaryCluster = context.meta[_STARTED]
     return cluster
 

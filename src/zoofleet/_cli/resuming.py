@@ -72,7 +72,7 @@ def describe(client: Client, submission: Submission) -> Unfinished:
     if not (videos := submission.files.videos):
         return Unfinished(command, [])
     versions = list(map(LocalSources().identity, videos))
-    return Unfinished(command, [], _digest(videos, versions, *_weights(client, submission)))
+    return Unfinished(command, [], _digest(videos, versions, *pinned_weights(client, submission)))
 
 
 def with_jobs(marker: Unfinished, runs: Sequence[Run]) -> Unfinished:
@@ -119,7 +119,7 @@ def _digest(*values: object) -> str:
     return hashlib.sha256(ascii(values).encode()).hexdigest()
 
 
-def _weights(client: Client, submission: Submission) -> Iterator[str]:
+def pinned_weights(client: Client, submission: Submission) -> Iterator[str]:
     """Yield the digests that the names of custom weights stand for now."""
     crops = [task.crop_task for task in submission.tasks if isinstance(task, Detect) and task.crop_task is not None]
     for task in (*submission.tasks, *crops):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING
 
 import typer
 
-from zoofleet import Client
+from zoofleet import Client, JobState, OutputFormat
 from zoofleet._cli import resuming
 from zoofleet._cli.console import notice, stderr, stdout
 from zoofleet._cli.delta_output import in_turn
@@ -18,51 +19,100 @@ from zoofleet._cli.results.collect import await_output, collect
 from zoofleet._cli.results.output import ResultWriter
 from zoofleet._cli.submission import Submission
 from zoofleet._outputs.updates.unfinished import Unfinished
+from zoofleet.errors import NotFoundError, PermissionDeniedError
+
+if TYPE_CHECKING:
+    from zoofleet._local.temporary import TemporaryCluster
 
 
-def run_submission(client: Client, submission: Submission, *, is_temporary: bool) -> bool:
-    """Run a submission, and return whether everything succeeded. On a temporary cluster, Ctrl-C cancels its jobs."""
+class _CannotResumeError(Exception):
+    """The finished results of an interrupted run turn out to be unusable."""
+
+
+def run_submission(client: Client, submission: Submission, temporary: TemporaryCluster | None) -> bool:
+    """Run a submission, and return whether everything succeeded. `temporary` is the command's own cluster, if any."""
     if submission.detach:
         queued = [_detach(run) for run in _queue(client, submission)]
         return all(queued)
-    if submission.destination.is_written_here:
-        return _run_into_folder(client, submission, is_temporary=is_temporary)
-    return _run_with_output(client, submission, is_temporary=is_temporary)
+    run = _run_into_folder if submission.destination.is_written_here else _run_with_output
+    succeeded = run(client, submission, temporary)
+    if temporary is not None:
+        temporary.release_jobs()
+    return succeeded
 
 
-def _run_into_folder(client: Client, submission: Submission, *, is_temporary: bool) -> bool:
+def _run_into_folder(client: Client, submission: Submission, temporary: TemporaryCluster | None) -> bool:
     folder, marker = submission.destination.folder, resuming.describe(client, submission)
     resumed = resuming.resume(client, submission, marker)
+    if temporary is not None and resumed.video_run is None:
+        for job in client.list_jobs():  # kept for a folder that was deleted or replaced
+            if not job.finished:
+                client.cancel_job(job.name)
+    try:
+        succeeded, has_written = _write_folder(client, submission, temporary, marker, resumed)
+    except _CannotResumeError as error:
+        notice(f"Starting again: {error}.")
+        Unfinished.remove(folder)
+        succeeded, has_written = _write_folder(client, submission, temporary, marker, resuming.Resumed())
+    submission.destination.finish(client, submission.tasks, submission.options["tenant"])
+    if has_written:
+        Unfinished.remove(folder)
+        print_folder_answers(folder, submission.files.items if submission.merges else ())
+    return succeeded
+
+
+def _write_folder(
+    client: Client,
+    submission: Submission,
+    temporary: TemporaryCluster | None,
+    marker: Unfinished,
+    resumed: resuming.Resumed,
+) -> tuple[bool, bool]:
+    """Return whether everything succeeded, and whether the folder has this run's results."""
     # Locked first, so that a second run queues nothing.
     with closing(submission.open_writer(resumes=bool(resumed.count))) as writer:
         writer.count_drawn(resumed.picture_count)
-        runs = _queue(client, resumed.skipping(submission), resumed.video_run)
+        try:
+            runs = _queue(client, resumed.skipping(submission), resumed.video_run)
+        except (NotFoundError, PermissionDeniedError) as error:
+            if resumed.count and "--skip-done" in str(error):  # it is on another machine, behind a tunnel
+                raise _CannotResumeError("the cluster cannot read the finished results") from error
+            raise
         writer.file.unfinished = resuming.with_jobs(marker, runs)
-        with _following(client, runs, is_temporary=is_temporary):
+        with _following(client, runs, temporary):
             if resumed.count:
                 writer.file.begin()
             succeeded = [_collect(client, run, writer, submission) for run in runs]
         has_written = not writer.file.has_earlier
     if not resumed.is_exact(submission, [client.get_job(run.job.name) for run in runs], writer.file.replaced_count):
-        notice("The input no longer has some items of the interrupted run. Starting again.")
-        Unfinished.remove(folder)
-        return _run_into_folder(client, submission, is_temporary=is_temporary)
-    submission.destination.finish(client, submission.tasks, submission.options["tenant"])
-    if has_written:
-        Unfinished.remove(folder)
-        print_folder_answers(folder, submission.files.items if submission.merges else ())
-    return all(succeeded)
+        raise _CannotResumeError("the input no longer has some items of the interrupted run")
+    return all(succeeded), has_written
 
 
-def _run_with_output(client: Client, submission: Submission, *, is_temporary: bool) -> bool:
+def _run_with_output(client: Client, submission: Submission, temporary: TemporaryCluster | None) -> bool:
+    is_whole = temporary is None or _finish_kept_jobs(client, submission, temporary)
     runs = _queue(client, submission)
-    with _following(client, runs, is_temporary=is_temporary):
+    with _following(client, runs, temporary):
         succeeded = [_await_output(client, run) for run in runs]
     if all(succeeded):
         submission.destination.finish(client, submission.tasks, submission.options["tenant"])
     for run in runs:
         print_job_answers(client, run.job.name)
-    return all(succeeded)
+    return is_whole and all(succeeded)
+
+
+def _finish_kept_jobs(client: Client, submission: Submission, temporary: TemporaryCluster) -> bool:
+    """Follow the video jobs of an interrupted run into a table. Return False for errors that no new job will repeat."""
+    runs = [Run(job) for job in client.list_jobs() if job.of_videos]
+    for job in (run.job for run in runs):
+        if {task.model for task in job.tasks if task.model_name} <= set(resuming.pinned_weights(client, submission)):
+            notice(f"Resuming {job.name}.")
+        elif not job.finished:  # the model was retrained
+            client.cancel_job(job.name)
+    with _following(client, runs, temporary):
+        failed = [client.get_job(run.job.name) for run in runs if not _await_output(client, run)]
+    # A recording skips the files that it knows are damaged.
+    return not (submission.is_one_recording and any(job.state is JobState.SUCCEEDED for job in failed))
 
 
 def _queue(client: Client, submission: Submission, video_run: Run | None = None) -> list[Run]:
@@ -76,14 +126,26 @@ def _queue(client: Client, submission: Submission, video_run: Run | None = None)
 
 
 @contextmanager
-def _following(client: Client, runs: Sequence[Run], *, is_temporary: bool) -> Iterator[None]:
+def _following(client: Client, runs: Sequence[Run], temporary: TemporaryCluster | None) -> Iterator[None]:
     """Handle an interruption of the block, which follows jobs to their end."""
-    jobs = [run.job for run in runs]
-    with cancelled_on_interrupt(client, jobs) if is_temporary else interruptible(*(job.name for job in jobs)):
+    if temporary is None:
+        handling = interruptible(*(run.job.name for run in runs))
+    else:
+        if any(map(_is_followed_again, runs)):
+            temporary.keep_jobs()
+        handling = cancelled_on_interrupt(client, [run.job for run in runs if not _is_followed_again(run)])
+    with handling:
         yield
     for run in runs:
         if run.manifest is not None:
             run.manifest.unlink(missing_ok=True)
+
+
+def _is_followed_again(run: Run) -> bool:
+    """Return whether the repeated command needs a job itself, because no output has a part of a video."""
+    if run.job.output is None:
+        return run.videos is not None
+    return run.job.of_videos and run.job.output.format is OutputFormat.DELTA
 
 
 def _detach(run: Run) -> bool:

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from zoofleet._cli.connection import connect, is_temporary, reach, start_early
+from zoofleet._cli.connection import connect, reach, start_early, temporary_of
 from zoofleet._cli.console import escape, stderr, stdout, warn
 from zoofleet._cli.devices import reporting_devices
 from zoofleet._cli.model_arguments import model_names
@@ -204,6 +204,7 @@ def submit(
     Ctrl-C, which leaves the job running on any other cluster. To resume an
     interrupted run into a local folder or a Delta table, repeat the command.
     """
+    context.with_resource(interrupted_by_signals())  # before a temporary cluster, so that it outlasts that
     start_early(context)
     from zoofleet import Manifest
     from zoofleet._cli.delta_output import with_prune_scope
@@ -220,7 +221,6 @@ def submit(
         raise typer.BadParameter("--prune-all needs --manifest")
     if not manifest and (columns or image_column or member_suffix):
         raise typer.BadParameter("--column, --image-column and --member-suffix need --manifest")
-    context.with_resource(interrupted_by_signals())  # before a temporary cluster, so that it outlasts that
     destination = Destination.of(context)
     folder = destination.folder
     recording = recording_of(start_time, since, until, time_zone, layout, joined=one_recording)
@@ -277,7 +277,7 @@ def submit(
     )
     with connect(reach(context), pool=pool) as client, reporting_devices(context, tasks):
         print_threshold(tasks)
-        succeeded = run_submission(client, submission, is_temporary=is_temporary(context))
+        succeeded = run_submission(client, submission, temporary_of(context))
     for line in found.skipped:
         (stderr() if detach else stdout()).print(escape(line), soft_wrap=True)
     raise typer.Exit(0 if succeeded else 1)

@@ -29,6 +29,13 @@ SCHEDULER_READY: Final = "scheduler-ready"
 _LOG: Final = "temporary.log"
 _SHOWN_LINES: Final = 8
 
+_KEPT: Final = "kept"
+"""A file with the key of a cluster whose directory outlives it."""
+
+_KEPT_SECONDS: Final = 7 * 86400
+_STOP_SECONDS: Final = 10.0
+"""How long the kept cluster of a command that was just killed may take to stop."""
+
 _OF_UP_ALONE: Final = frozenset(
     f"ZOOFLEET_{name}"
     for name in (
@@ -53,19 +60,23 @@ class TemporaryCluster:
 
     Its log is kept in the data directory.
 
+    Args:
+        key: identifies the command. If a cluster with this key has kept its jobs, this one continues them.
+
     Raises:
         FailedPreconditionError: this installation cannot run a cluster, or the data directory is unusable.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, key: str = "") -> None:
         check_installed()
         from zoofleet._local.data_dir import default_data_dir
 
+        self._key = key
         self._shared = default_data_dir()
         self._up: Future[subprocess.Popen[bytes]] = Future()
         # Only callbacks: a forked child would finalize generators when it exits.
         with ExitStack() as stack:
-            self._folder, lock = _own_directory(self._shared / "temporary", stack)
+            self._folder, lock = _own_directory(self._shared / "temporary", key, stack)
             stack.callback(self._stop)
             threading.Thread(target=self._run, args=(lock,), name="zoofleet-cluster", daemon=True).start()
             self._up.result()
@@ -86,8 +97,16 @@ class TemporaryCluster:
             time.sleep(0.01)
         return ready.read_text("ascii").strip()
 
+    def keep_jobs(self) -> None:
+        """Keep the jobs for a week after the cluster has stopped, even if this process is killed."""
+        (self._folder / _KEPT).write_text(self._key, "ascii")
+
+    def release_jobs(self) -> None:
+        """Undo `keep_jobs`."""
+        (self._folder / _KEPT).unlink(missing_ok=True)
+
     def close(self) -> None:
-        """Stop the cluster and delete its jobs. Further calls do nothing."""
+        """Stop the cluster, and delete its jobs unless they are kept. Further calls do nothing."""
         self._cleanup.pop_all().close()
 
     def _run(self, lock: int) -> None:
@@ -128,21 +147,52 @@ def _start_up(folder: Path, shared: Path, lock: int) -> subprocess.Popen[bytes]:
         )
 
 
-def _own_directory(parent: Path, stack: ExitStack) -> tuple[Path, int]:
+def _own_directory(parent: Path, key: str, stack: ExitStack) -> tuple[Path, int]:
     """Return a directory that lasts as long as `stack`, and the descriptor that marks it as in use.
 
-    Remove those that killed commands left.
+    Take one that was kept under the key, and remove those that killed commands left.
     """
     from zoofleet._local.data_dir import try_lock, turn, usable
 
     with usable(parent), turn(parent):
+        kept = None
         for folder in filter(Path.is_dir, parent.iterdir()):
-            with suppress(OSError), ExitStack() as other:
-                other.callback(os.close, lock := os.open(folder, os.O_RDONLY))
-                if try_lock(lock):
-                    shutil.rmtree(folder)
-        folder = Path(tempfile.mkdtemp(dir=parent))
+            with suppress(OSError):
+                if key and _key_of(folder) == key and _is_unused(folder, _STOP_SECONDS):
+                    kept = folder
+                elif _is_unused(folder):
+                    _remove_unless_kept(folder)
+        folder = kept or Path(tempfile.mkdtemp(dir=parent))
         stack.callback(os.close, lock := os.open(folder, os.O_RDONLY))
-        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        stack.callback(_remove_unless_kept, folder)
         try_lock(lock)
+        for name in (READY, SCHEDULER_READY):
+            (folder / name).unlink(missing_ok=True)
     return folder, lock
+
+
+def _is_unused(folder: Path, timeout: float = 0.0) -> bool:
+    from zoofleet._local.data_dir import try_lock
+
+    deadline, lock = time.monotonic() + timeout, os.open(folder, os.O_RDONLY)
+    try:
+        while not try_lock(lock):
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(0.05)
+        return True
+    finally:
+        os.close(lock)
+
+
+def _key_of(folder: Path) -> str:
+    """Return the key under which a directory is kept; empty if it is not, or no longer."""
+    with suppress(OSError):
+        if time.time() - (folder / _KEPT).stat().st_mtime < _KEPT_SECONDS:
+            return (folder / _KEPT).read_text("ascii", "replace")
+    return ""
+
+
+def _remove_unless_kept(folder: Path) -> None:
+    if not _key_of(folder):
+        shutil.rmtree(folder, ignore_errors=True)

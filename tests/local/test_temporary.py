@@ -2,7 +2,6 @@
 
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -142,16 +141,16 @@ def test_it_shares_models_with_up_but_not_jobs(tmp_path):
 
 @pytest.fixture
 def site(monkeypatch):
-    """`urls.txt` lists 150 photos on a slow web server, which counts its answers."""
-    state, turn = SimpleNamespace(count=0, delay=0.2), threading.Lock()
+    """`urls.txt` lists 60 photos on a web server. It serves those below `limit`, counts them, and drops other calls."""
+    state = SimpleNamespace(served=[], limit=0)
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
-            data = photo(int(Path(self.path).stem))
-            with turn, suppress(OSError):
-                if select.select([self.connection], [], [], state.delay)[0]:
-                    return  # the worker is gone
-                state.count += 1
+            if (number := int(Path(self.path).stem)) >= state.limit:
+                return
+            state.served.append(number)
+            data = photo(number)
+            with suppress(OSError):
                 self.send_response(200)
                 self.send_header("Content-Length", str(len(data)))
                 self.end_headers()
@@ -161,10 +160,10 @@ def site(monkeypatch):
             pass
 
     monkeypatch.setenv("ZOOFLEET_URI_NETWORKS", "127.0.0.0/8")
-    monkeypatch.setenv("ZOOFLEET_CHUNK_ITEMS", "2")
+    monkeypatch.setattr(ThreadingHTTPServer, "request_queue_size", 128)
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever).start()
-        Path("urls.txt").write_text("".join(f"http://127.0.0.1:{server.server_port}/{n}.png\n" for n in range(150)))
+        Path("urls.txt").write_text("".join(f"http://127.0.0.1:{server.server_port}/{n}.png\n" for n in range(60)))
         yield state
         server.shutdown()
 
@@ -198,22 +197,33 @@ def stop(command, number):
     ("form", "saving"), [("csv", [signal.SIGINT]), ("delta", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])]
 )
 def test_it_ends_with_the_command_which_then_resumes(site, monkeypatch, form, saving):
-    arguments = ("submit", "--manifest", "urls.txt", "-m", "Best Model.onnx", "--output-format", form)
+    arguments = (
+        "submit",
+        "--manifest",
+        "urls.txt",
+        "-m",
+        "Best Model.onnx",
+        "--retries",
+        "100",
+        "--output-format",
+        form,
+    )
     for number in saving:
-        stored, command = stored_count(), start(*arguments)
-        block_until(committed_count if form == "delta" else stored_count, "no result")
-        finished = committed_count()
-        printed = stop(command, number)
-        assert form != "delta" or ("Writing the finished results" in printed and stored_count() >= stored + finished)
+        site.limit += 10
+        command = start(*arguments)
+        block_until(lambda: (committed_count() if form == "delta" else stored_count()) == 10, "no results")
+        assert ("Writing the finished results" in stop(command, number)) == (form == "delta")
+        assert stored_count() == site.limit
     monkeypatch.setenv("ZOOFLEET_TABLE_COMMIT_INTERVAL", "0.5")
-    stored, command = stored_count(), start(*arguments)
-    block_until(lambda: stored_count() > stored, "nothing is stored while the job runs")
+    site.limit += 10
+    command = start(*arguments)
+    block_until(lambda: stored_count() == site.limit, "nothing is stored while the job runs")
     stop(command, signal.SIGKILL)
-    stored, site.delay, site.count = stored_count(), 0, 0
+    site.limit = 60
     finish(start(*arguments))
-    assert site.count == 150 - stored > 0
+    assert sorted(site.served) == list(range(60))
     found = sorted((int(Path(row["item"]).stem), set(row["categories"])) for row in read_output("out").to_pylist())
-    assert found == [(n, {name for name, step in (("red", 2), ("green", 3)) if not n % step}) for n in range(150)]
+    assert found == [(n, {name for name, step in (("red", 2), ("green", 3)) if not n % step}) for n in range(60)]
 
 
 @pytest.mark.parametrize(("form", "number"), [("jsonl", signal.SIGTERM), ("delta", signal.SIGKILL)])

@@ -72,8 +72,9 @@ def run_watched(library: Path, *arguments: str) -> subprocess.CompletedProcess[s
     # The C++ runtime comes along, since AddressSanitizer looks for what throws as it starts, and Python has none.
     runtime = " ".join(map(_runtime, ("libasan.so", "libstdc++.so")))
     environment = {**os.environ, **_ASAN, "LD_PRELOAD": runtime, LIBRARY: str(library), "OMP_NUM_THREADS": "1"}
+    plugins = ("--disable-plugin-autoload", "-p", "asyncio", "-p", "timeout", "-p", "no:cacheprovider")
     return subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-s", "-p", "no:xdist", "-p", "no:cacheprovider", *arguments],
+        [sys.executable, "-m", "pytest", "-q", "-s", *plugins, *arguments],
         env=environment,
         cwd=ROOT,
         capture_output=True,

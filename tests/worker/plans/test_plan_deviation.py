@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 import pytest
@@ -91,8 +92,13 @@ def _plan(runner: Runner[Any], dtype: torch.dtype, spoil: Callable[[nn.Module], 
     return plan
 
 
+@lru_cache(1)
+def _reference(runner: Runner[Any]) -> Reference:
+    return Reference(kind_of(runner.name), runner.module, lambda module: _run(runner, module))
+
+
 def _compare(runner: Runner[Any], plan: nn.Module, coarsest: torch.dtype) -> Deviation:
-    return Reference(kind_of(runner.name), runner.module, lambda module: _run(runner, module)).compare(plan, coarsest)
+    return _reference(runner).compare(plan, coarsest)
 
 
 def _run(runner: Runner[Any], module: nn.Module) -> Sequence[Raw]:

@@ -72,7 +72,8 @@ def test_the_same_command_resumes_after_each_signal(fleet, form):
         interrupted = newest_job(fleet).name
         submit(*command, number.name)
         assert contents(number.name) == contents("whole"), number
-        assert fleet.client.get_job(interrupted).committed_count + newest_job(fleet).committed_count == COUNT
+        jobs = fleet.client.get_job(interrupted), newest_job(fleet)
+        assert sum(job.committed_count - job.error_count for job in jobs) == COUNT  # cancelled items count as errors
 
 
 def interrupt_when_queued(fleet, command, number):
@@ -138,7 +139,8 @@ def test_a_job_of_videos_is_followed_again_unless_one_has_changed(fleet, options
     command = ("photos", "-m", fleet.model, "--track", *options)
     submit(*command, **KILLED)
     job = newest_job(fleet)
-    assert job.of_videos and job.name in submit(*command)[0]
+    printed, notes = submit(*command)
+    assert job.of_videos and job.name in printed and "Replac" not in notes
     assert_as_uninterrupted(command)
     submit(*command, **KILLED)
     job = newest_job(fleet)

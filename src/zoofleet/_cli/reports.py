@@ -190,7 +190,7 @@ def _write_finished(address: str, names: Sequence[str]) -> None:
                 if (output := wait_for_output(client, name).output) is not None and output.error is not None:
                     raise output.error
             except ZoofleetError as error:
-                stderr().print(f"They were not written: {escape(str(error))}", soft_wrap=True)
+                stderr().print(f"The latest results were not written: {escape(str(error))}", soft_wrap=True)
 
 
 @contextmanager

@@ -92,12 +92,12 @@ def resume(client: Client, submission: Submission, marker: Unfinished) -> Resume
     earlier = Unfinished.read(folder)
     if earlier is None or earlier.command != marker.command:
         return Resumed()
-    video_run = None
+    video_run, can_skip = None, _can_skip(client, submission)
     # The lock shows that the run has ended, so its jobs have no reader.
     with closing(submission.open_writer(resumes=True)) as writer:
         writer.file.unfinished = earlier
         for job in _existing(client, earlier.jobs):
-            if not _can_skip(client, submission) and submission.manifest is not None:
+            if not can_skip and submission.manifest is not None:
                 notice(
                     f"Starting again. To collect the interrupted job instead, run 'zoofleet jobs results {job.name}'."
                 )
@@ -106,10 +106,10 @@ def resume(client: Client, submission: Submission, marker: Unfinished) -> Resume
                 notice(f"Resuming {job.name}.")
             else:
                 _take_results(client, job, writer)
-    if submission.merges or not _can_skip(client, submission):
+    if submission.merges or not (can_skip or video_run):
         return Resumed(video_run=video_run)
     with FolderResults(folder) as file:
-        count, picture_count = file.keep_finished(_input_test(submission))
+        count, picture_count = file.keep_finished(_input_test(submission) if can_skip else lambda _: False)
     if count:
         notice(f"Resuming the interrupted run, which has {counted(count, 'finished result')} in {file.path}.")
     return Resumed(count, picture_count, video_run)

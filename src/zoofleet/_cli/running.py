@@ -111,6 +111,10 @@ def _finish_kept_jobs(client: Client, submission: Submission, temporary: Tempora
             client.cancel_job(job.name)
     with _following(client, runs, temporary):
         failed = [client.get_job(run.job.name) for run in runs if not _await_output(client, run)]
+    for run in runs:
+        print_job_answers(client, run.job.name)
+    if runs:
+        notice("Checking for new and changed files.")
     # A recording skips the files that it knows are damaged.
     return not (submission.is_one_recording and any(job.state is JobState.SUCCEEDED for job in failed))
 

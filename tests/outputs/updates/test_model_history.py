@@ -31,6 +31,7 @@ CASES = {
     "0.5, one more class": ({at("", 1): "x"}, [], at("", 2), "retrained"),
     "0.5, seen at this path": ({at("", 1): "pq"}, [at("/a", 1)], at("", 2), "retrained"),
     "0.5, seen at another path": ({at("", 1): "xy"}, [at("/b", 1)], MINE, "stay beside"),
+    "0.5, copied to another name": ({at("", 1): "xy"}, [at("/a", 1), at("/b", 1, "copy")], at("", 2), "retrained"),
     "0.5, other classes": ({at("", 1): "xq"}, [], MINE, "stay beside"),
     "0.5, no class names": ({at("", 1): ["class_0"]}, [], MINE, "stay beside"),
     "0.5, two models": ({at("", 1): "xy", at("", 3): "pq"}, [], MINE, "stay beside"),

@@ -113,7 +113,7 @@ class ModelHistory:
         """Return whether results under a short name are from a version of the model."""
         if stored.version == model.version:
             return True
-        if places := self._places(stored):
+        if places := {each.place for each in self.registered if each.is_copy(stored)}:
             is_likely = places == {model.place}
         else:  # on the Hub, another owner is more likely than new weights
             classes = self._named(stored)

@@ -71,7 +71,8 @@ class _LoopThread:
         except BaseException:
             if not future.done():
                 loop.call_soon_threadsafe(abandon)
-                concurrent.futures.wait([future], timeout=5.0)
+                with suppress(concurrent.futures.CancelledError, TimeoutError):
+                    future.exception(timeout=5.0)  # unlike `futures.wait`, this notices the cancellation
             raise
 
     def _running(self) -> asyncio.AbstractEventLoop:

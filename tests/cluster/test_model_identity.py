@@ -6,10 +6,10 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
-import onnx
 import pytest
 from tests.support import onnx_graphs as graphs
 from tests.support.cluster import Cluster
+from tests.support.colored_photos import save_detector
 from typer.main import get_command
 
 from zoofleet import Client, Output, OutputFormat, Task, read_output
@@ -26,11 +26,8 @@ OUTPUTS = ("table", "folder")
 
 
 def save(path, *classes):
-    model = onnx.load_from_string(graphs.yolo())
-    metadata = {"task": "detect", "end2end": "False", "imgsz": "[64, 64]", "stride": "32"}
-    onnx.helper.set_model_props(model, metadata | {"names": str(dict(enumerate(classes)))})
     Path(path).parent.mkdir(parents=True, exist_ok=True)
-    onnx.save(model, path)
+    save_detector(path, *classes)
 
 
 @pytest.fixture(scope="module")

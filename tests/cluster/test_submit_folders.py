@@ -112,6 +112,26 @@ def test_a_list_that_lost_a_finished_item_starts_again(fleet):
     assert sorted(Path(item).name for item in read_output("out")["item"].to_pylist()) == ["1.png", "89.png"]
 
 
+def test_an_edited_list_leaves_no_extra_result_when_another_output_is_skipped(fleet):
+    Path("list.txt").write_text("".join(f"photos/{number}.png\n" for number in range(COUNT)))
+    submit("photos/88.png", "photos/89.png", "-m", fleet.model, "--out", "earlier")
+    command = ("--manifest", "list.txt", "-m", fleet.model, "--skip-done", "earlier")
+    submit(*command, **KILLED)
+    Path("list.txt").write_text(Path("list.txt").read_text().replace("photos/0.png\n", ""))
+    submit(*command)
+    assert read_output("out").num_rows == COUNT - 3
+
+
+def test_pictures_and_counts_tell_two_runs_apart(fleet):
+    for run in ("day", "night"):
+        Path(f"shop/{run}").mkdir(parents=True)
+        save_detector(f"shop/{run}/best.onnx", "7", run)
+    _, notes = submit("photos/0.png", "-m", "shop/day/best.onnx", "-m", "shop/night/best.onnx")
+    assert "photos/0.png: 1 of class 7, 1 night" in notes
+    names = sorted(path.name for path in Path("out/annotated").iterdir())
+    assert names == ["photos_0-best_shop_day.jpg", "photos_0-best_shop_night.jpg"]
+
+
 def test_results_of_other_runs_are_replaced_and_their_pictures_mentioned(fleet):
     save_photos("other", 3)
     submit("other", "-m", fleet.model)

@@ -143,6 +143,14 @@ def test_a_stale_export_is_not_chosen(found, tmp_path, export, weights):
     assert found("run").notes == (f"chose {export}; the folder also has {weights}",)
 
 
+def test_a_folder_without_a_model_names_where_to_look(found):
+    save_yolo("runs/defect/weights/best.onnx")
+    with pytest.raises(NotFoundError, match="name one of its subfolders: weights"):
+        found("runs/defect")
+    with pytest.raises(NotFoundError, match=r"it has no model file; accepted: .*\.onnx"):
+        found("runs")
+
+
 def test_a_trainers_folder_names_its_checkpoints(found, tmp_path):
     (tmp_path / "trainer").mkdir()
     for step in (500, 1000):

@@ -239,7 +239,7 @@ def print_output(job: Job) -> None:
         soft_wrap=True,
     )
     if output.replaced_count:
-        stdout().print(f"replaced {counted(output.replaced_count, 'earlier row')}")
+        stderr().print(f"replaced {counted(output.replaced_count, 'earlier row')}")
     if output.prune_warning:
         stdout().print(f"[yellow]nothing was pruned: {escape(output.prune_warning)}[/]", soft_wrap=True)
     elif output.pruned_count:

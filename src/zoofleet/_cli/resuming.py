@@ -56,7 +56,7 @@ class Resumed:
             return True
         skipped = sum(done_count(job.skipped) * len(job.tasks) for job in jobs)
         kept = self.count - replaced_count
-        return kept <= skipped if submission.options["skip_done"] else kept == skipped
+        return kept <= skipped if _skips_other_outputs(submission) else kept == skipped
 
 
 def describe(client: Client, submission: Submission) -> Unfinished:
@@ -64,6 +64,7 @@ def describe(client: Client, submission: Submission) -> Unfinished:
     command = _digest(
         Path.cwd(),
         submission.manifest,
+        _list_version(submission),
         submission.video_tasks,
         submission.options["tenant"],
         submission.options["skip_done"],
@@ -119,6 +120,19 @@ def _digest(*values: object) -> str:
     return hashlib.sha256(ascii(values).encode()).hexdigest()
 
 
+def _skips_other_outputs(submission: Submission) -> bool:
+    """Return whether `Resumed.is_exact` cannot notice a lost item, because other outputs add to the skipped ones."""
+    return bool(submission.options["skip_done"]) and not submission.merges
+
+
+def _list_version(submission: Submission) -> object:
+    """Return the version of a local list or shard, if no other check would notice that it has changed."""
+    if submission.manifest is None or not _skips_other_outputs(submission):
+        return None
+    path = path_of(submission.manifest.uri)
+    return None if path.endswith("/") else LocalSources().identity(path)
+
+
 def pinned_weights(client: Client, submission: Submission) -> Iterator[str]:
     """Yield the digests that the names of custom weights stand for now."""
     crops = [task.crop_task for task in submission.tasks if isinstance(task, Detect) and task.crop_task is not None]
@@ -141,7 +155,10 @@ def _ended_early(job: Job) -> bool:
 
 def _can_skip(client: Client, submission: Submission) -> bool:
     """A recording needs all of its files, and the scheduler of a manifest must read the folder itself."""
-    return not submission.is_one_recording and (submission.manifest is None or reads_local_files(client))
+    if submission.is_one_recording or submission.manifest is None:
+        return not submission.is_one_recording
+    is_checked = submission.manifest.uri.startswith("file:") or not _skips_other_outputs(submission)
+    return is_checked and reads_local_files(client)
 
 
 def _video_run(job: Job, submission: Submission, marker: Unfinished) -> Run:

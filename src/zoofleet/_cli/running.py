@@ -104,10 +104,12 @@ def _run_with_output(client: Client, submission: Submission, temporary: Temporar
 def _finish_kept_jobs(client: Client, submission: Submission, temporary: TemporaryCluster) -> bool:
     """Follow the video jobs of an interrupted run into a table. Return False for errors that no new job will repeat."""
     runs = [Run(job) for job in client.list_jobs() if job.of_videos]
+    is_deleted = submission.destination.is_local_table and not submission.destination.folder.exists()
     for job in (run.job for run in runs):
-        if {task.model for task in job.tasks if task.model_name} <= set(resuming.pinned_weights(client, submission)):
+        weights = {task.model for task in job.tasks if task.model_name}
+        if not is_deleted and weights <= set(resuming.pinned_weights(client, submission)):
             notice(f"Resuming {job.name}.")
-        elif not job.finished:  # the model was retrained
+        elif not job.finished:
             client.cancel_job(job.name)
     with _following(client, runs, temporary):
         failed = [client.get_job(run.job.name) for run in runs if not _await_output(client, run)]

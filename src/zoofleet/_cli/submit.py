@@ -276,7 +276,7 @@ def submit(
         detach=detach,
     )
     with connect(reach(context), pool=pool) as client, reporting_devices(context, tasks):
-        print_threshold(tasks)
+        print_threshold(video_tasks)
         succeeded = run_submission(client, submission, temporary_of(context))
     for line in found.skipped:
         (stderr() if detach else stdout()).print(escape(line), soft_wrap=True)

@@ -74,15 +74,18 @@ def tasks_of(models: Sequence[str], values: Mapping[str, Any]) -> list[Task]:
     return tasks
 
 
-def print_threshold(tasks: Sequence[Task]) -> None:
+def print_threshold(tasks: Sequence[VideoTask]) -> None:
     """Print the score below which detectors drop objects, if there is a detector."""
     from zoofleet import Detect
     from zoofleet._wire.kinds import resolve
 
-    task = next((each for each in tasks if isinstance(each, Detect)), None)
+    task = next((each.task for each in tasks if isinstance(each.task, Detect)), None)
     if task is not None:
         threshold = resolve(task.to_proto())[0].detect.score_threshold
-        hint = " (change it with --score-threshold; Ultralytics uses 0.25)" if task.score_threshold is None else ""
+        yolo = "; Ultralytics uses 0.25" if task.model.startswith("onnx_") else ""
+        hint = f" (change it with --score-threshold{yolo})" if task.score_threshold is None else ""
+        if any(each.track for each in tasks):
+            hint += ". Tracked objects are also kept at lower scores."
         stderr().print(f"[dim]Score threshold: {threshold:g}{hint}[/]", soft_wrap=True)
 
 

@@ -73,7 +73,8 @@ def video(
     """Run models on the frames of a video, and write the results to a folder.
 
     NAME.jsonl has one line per frame, which names its files in label_maps/ and
-    flows/. NAME.mp4 shows the original next to a panel for each model.
+    flows/. NAME.mp4 shows the original next to a panel for each model. For CSV,
+    Parquet or a run that can resume, use [bold]zoofleet submit[/] with the same options.
 
     Live sources append to NAME.jsonl, report latency and dropped frames, and
     only summarize label maps and flows. If another camera already uses NAME,
@@ -110,7 +111,7 @@ def video(
             )
         client = stack.enter_context(connect(reach(context), pool=pool))
         stack.enter_context(reporting_devices(context, [each.task for each in tasks]))
-        print_threshold([each.task for each in tasks])
+        print_threshold(tasks)
         bar = Bar(stack.enter_context(progress()), "Analyzed", None, "s of video")
         duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)

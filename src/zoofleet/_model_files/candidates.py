@@ -16,7 +16,7 @@ MODEL_SUFFIXES: Final = (*CHECKPOINT_SUFFIXES, ".onnx")
 SHARD: Final = re.compile(r"-(\d{5})-of-(\d{5})(\.\w+)$")
 
 _NOT_WEIGHTS: Final = re.compile(r"\._.*|(optimizer|scheduler|scaler|training_args|rng_state(_\d+)?)\.\w+")
-_TRAINER_FOLDER: Final = re.compile(r"checkpoint-\d+")
+_TRAINER_FOLDER: Final = re.compile(r"checkpoint-\d+|weights|checkpoints")
 _SAME_SECONDS: Final = 2
 """Files that are copied together differ in age by about this much."""
 
@@ -32,9 +32,9 @@ def candidates(names: Iterable[str], suffixes: tuple[str, ...]) -> list[str]:
 
 
 def trainer_checkpoints(names: Iterable[str]) -> list[str]:
-    """Return the subfolders that transformers' Trainer has written, the last step first."""
+    """Return the subfolders in which transformers' Trainer, Ultralytics or Lightning save, the last step first."""
     folders = set(filter(_TRAINER_FOLDER.fullmatch, (name.partition("/")[0] for name in names)))
-    return sorted(folders, key=lambda name: -int(name.partition("-")[2]))
+    return sorted(folders, key=lambda name: -int(name.partition("-")[2] or 0))
 
 
 def check_choice(folder: Path, chosen: str, suffixes: tuple[str, ...]) -> tuple[str, ...]:
@@ -48,7 +48,7 @@ def check_choice(folder: Path, chosen: str, suffixes: tuple[str, ...]) -> tuple[
     others = [name for name in found if name != chosen]
     if newer := [name for name in others if _is_newer(folder / name, folder / chosen)]:
         newest = max(newer, key=lambda name: (folder / name).stat().st_mtime)
-        advice = ", or export the newer weights again" if chosen.endswith(".onnx") else ""
+        advice = ", or export the newer weights again, for YOLO with 'yolo export'" if chosen.endswith(".onnx") else ""
         raise InvalidArgumentError(
             f"{folder / newest} is newer than {folder / chosen}; name one of them instead of the folder{advice}",
             "source",

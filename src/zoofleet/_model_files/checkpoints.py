@@ -24,6 +24,7 @@ from urllib.parse import quote, unquote, urlsplit
 from zoofleet._catalog import download
 from zoofleet._model_files.candidates import (
     CHECKPOINT_SUFFIXES,
+    MODEL_SUFFIXES,
     SHARD,
     candidates,
     check_choice,
@@ -315,7 +316,9 @@ def _only_checkpoint(fetch: _Fetch, files: Callable[[], list[str]]) -> str:
     found = candidates(names, CHECKPOINT_SUFFIXES)
     if not found and (folders := trainer_checkpoints(names)):
         raise LookupError(f"it has no model of its own; name one of its subfolders: {', '.join(folders[:10])}")
-    if len(found) != 1:
+    if not found:
+        raise LookupError(f"it has no model file; accepted: {', '.join(MODEL_SUFFIXES)}")
+    if len(found) > 1:
         raise LookupError(f"it has the checkpoints {found[:10]}; accepted: exactly one, or the name of a file")
     return found[0]
 

@@ -113,7 +113,7 @@ class Output:
     """Files of a job's results, which the scheduler writes.
 
     Attributes:
-        uri: the folder, under one of the scheduler's allowed prefixes.
+        uri: the folder, under one of the scheduler's allowed prefixes. For a path, use `path.absolute().as_uri()`.
         format: what the parts are.
         part_count: number of parts that are written. Set by the server, as is what follows.
         written_count: number of results in those parts.

@@ -21,6 +21,7 @@ CASES = {
     "retrained with other classes": ({at("/a", 1): "pq"}, [at("/a", 1)], MINE, ""),
     "named by its folder before": ({at("/a", 1, "weights"): "xy"}, [], at("/a", 2, "weights"), ""),
     "the same path on another machine": ({at("/a", 1): "xq"}, [], MINE.displaced(), "stay beside"),
+    "in the place of a moved one": ({at("/a", 1): "pq"}, [at("/a", 1), at("/b", 1)], MINE.displaced(), "stay beside"),
     "retrained there": ({at("/a", 1): "pq", at("/a", 3).displaced(): "xy"}, [], MINE.displaced(), ""),
     "another project": ({at("/b", 1): "xy"}, [], MINE, "stay beside"),
     "moved": ({at("/b", 2): "xy"}, [], at("/b", 2), ""),
@@ -44,6 +45,13 @@ def test_a_file_continues_only_its_own_results(case):
     stored, registered, name, warning = CASES[case]
     naming = ModelHistory(stored, stored | {MINE: "xy"}, [*registered, MINE]).namings([MINE])[str(MINE)]
     assert naming.name == name and warning in naming.warning and bool(warning) == bool(naming.warning)
+
+
+@pytest.mark.parametrize(("classes", "name"), [("pq", MINE.displaced()), ("xy", MINE)])
+def test_a_renamed_training_folder_keeps_results_with_other_classes(classes, name):
+    old = at("/a", 1)
+    history = ModelHistory([old], {old: classes, MINE: "xy"}, [old, MINE], is_elsewhere=lambda *_: True)
+    assert history.namings([MINE])[str(MINE)].name == name
 
 
 @pytest.mark.parametrize(

@@ -103,7 +103,10 @@ def _answer(record: Record) -> str:
 
 def _listed(classes: Counter[str]) -> str:
     ranked = sorted(classes.items(), key=lambda each: (-each[1], each[0]))
-    texts = [f"{count} {name}" for name, count in ranked[:_SHOWN_CLASSES]]
+    texts = [
+        f"{count} of class {name}" if name[:1].isdigit() else f"{count} {name}"
+        for name, count in ranked[:_SHOWN_CLASSES]
+    ]
     if others := ranked[_SHOWN_CLASSES:]:
         texts.append(f"and {sum(count for _, count in others)} of other classes")
     return ", ".join(texts)

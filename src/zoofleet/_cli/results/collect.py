@@ -180,6 +180,7 @@ class _Reader:
 
 def _start(client: Client, job: Job, writer: ResultWriter) -> str:
     """Tell the file that a job's results follow. Return the name of the job's manifest; empty if it has none."""
+    writer.expect_models(task.model_name for task in job.tasks)
     file = writer.file
     file.set_complete(is_complete=False)
     if file.merges and not writer.is_resumed:  # only the results of different runs compete

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from zoofleet._catalog.file_names import FileName
 from zoofleet._cli.console import counted, notice, stderr
 from zoofleet._cli.results.renderer import Renderer
 from zoofleet._outputs.folder_rows import Lines, Row, located, name_in_record, render_frame
@@ -59,12 +60,19 @@ class ResultWriter:
         self.undrawn_count = 0
         self._renderer = Renderer(self._write_lines)
         self._sources = LocalSources()
+        self._labels: dict[str, str] = {}
         self._gaps: dict[str, float] = {}
 
     def expect(self, count: int, skipped: int = 0) -> None:
         """Note the job's known results and skipped files, so that a large job uses all cores from its start."""
         count = max(count, len(self._files) - skipped)
         self._renderer.expected_count = int(min(count, self._pictures_left))
+
+    def expect_models(self, names: Iterable[str]) -> None:
+        """Name the pictures of model files after those files, if several have the same builder."""
+        files = list(filter(None, map(FileName.parse, names)))
+        if len({each.builder for each in files}) < len(files):
+            self._labels = {str(each): f"{each.stem} {each.folders}".strip() for each in files}
 
     def count_drawn(self, count: int) -> None:
         """Count annotated images that an interrupted run has written against the limit."""
@@ -84,7 +92,7 @@ class ResultWriter:
         picture = None if field == "error" else self._next_picture(result)
         if attachment or picture:
             patterns = ([attachment[1]] if attachment else []) + (["annotated/NAME.jpg"] if picture else [])
-            paths = self.file.new_files(item_id, result.model, *patterns)
+            paths = self.file.new_files(item_id, self._labels.get(result.model_name, result.model), *patterns)
             if attachment:
                 row = row._replace(attachment=str(paths[0]))
             if picture:

@@ -7,7 +7,10 @@ from collections.abc import Sequence
 from types import MappingProxyType
 from typing import Final
 
-EXPECTED: Final = "a column 'uri' (or 'url', 'path', 'file_name'), and optionally 'uri2', 'item_id' and 'deadline'"
+EXPECTED: Final = (
+    "a column 'uri' (or 'url', 'path', 'file_name', or one that --image-column names), and optionally 'uri2', "
+    "'item_id' and 'deadline'"
+)
 
 _NAMES: Final = {
     "uri": (

@@ -106,8 +106,10 @@ class ModelHistory:
         return name
 
     def _is_foreign(self, model: FileName, stored: FileName) -> bool:
-        """Return whether results with a model's location are from another machine's file."""
-        return model.place not in self._places(stored) and not self._named(stored) <= self._named(model)
+        """Return whether results with a model's location are from another machine's file, or one that was moved."""
+        if self._named(stored) <= self._named(model):
+            return False
+        return self._places(stored) != {model.place} or self.is_elsewhere(model, stored)
 
     def _is_earlier(self, model: FileName, stored: FileName) -> bool:
         """Return whether results under a short name are from a version of the model."""

@@ -78,10 +78,14 @@ def test_the_same_command_resumes_after_each_signal(fleet, form):
 
 def interrupt_when_queued(fleet, command, number):
     known = newest_job(fleet).name
+    interrupt_when(lambda: newest_job(fleet).name != known, fleet, command, number)
+
+
+def interrupt_when(condition, fleet, command, number):
     fleet.worker.send_signal(signal.SIGSTOP)
     try:
         process = start(*command)
-        block_until(lambda: newest_job(fleet).name != known, "no job")
+        block_until(condition, "no job")
         process.send_signal(number)
         finish(process, SIGNALS[number])
     finally:
@@ -100,6 +104,18 @@ def test_a_resumed_run_follows_changes_to_the_input(fleet, given):
     _, notes = submit(*command)
     assert "Resuming" in notes and "Starting again" not in notes and "Replac" not in notes
     Path("out/annotated", re.search(r"also has 1 picture from earlier runs, such as (\S+);", notes)[1]).unlink()
+    assert_as_uninterrupted(command)
+
+
+def test_a_job_that_is_interrupted_before_its_first_result_does_not_run_twice(fleet):
+    command = ("photos", "-m", fleet.model)
+    submit(*command, "--category", "red")
+    earlier = Path("out/results.jsonl").read_bytes()
+    interrupt_when(Path("out/.results.jsonl.unfinished").exists, fleet, command, signal.SIGKILL)
+    assert Path("out/results.jsonl").read_bytes() == earlier
+    block_until(lambda: newest_job(fleet).finished, "the job still runs")
+    submit(*command)
+    assert newest_job(fleet).committed_count == 0
     assert_as_uninterrupted(command)
 
 

@@ -231,7 +231,7 @@ def test_it_keeps_the_job_of_a_video_for_the_repeated_command(form, number):
     Path("long.mp4").write_bytes(video("mp4", "libx264", count=4000, options={"preset": "ultrafast"}))
     arguments = ("submit", "long.mp4", "-m", "Best Model.onnx", "--output-format", form)
     command = start(*arguments)
-    block_until(committed_count if form == "delta" else Path("out/.results.jsonl.unfinished").exists, "no result")
+    block_until(committed_count, "no result")
     stop(command, number)
     assert stored_count() < 4000
     assert "Resuming jobs/" in finish(start(*arguments))

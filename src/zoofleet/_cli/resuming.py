@@ -95,8 +95,8 @@ def resume(client: Client, submission: Submission, marker: Unfinished) -> Resume
         return Resumed()
     video_run, can_skip = None, _can_skip(client, submission)
     # The lock shows that the run has ended, so its jobs have no reader.
-    with closing(submission.open_writer(resumes=True)) as writer:
-        writer.file.unfinished = earlier
+    with closing(submission.open_writer(resumes=not earlier.has_earlier)) as writer:
+        writer.file.mark_unfinished(earlier)
         for job in _existing(client, earlier.jobs):
             if not can_skip and submission.manifest is not None:
                 notice(
@@ -107,7 +107,8 @@ def resume(client: Client, submission: Submission, marker: Unfinished) -> Resume
                 notice(f"Resuming {job.name}.")
             else:
                 _take_results(client, job, writer)
-    if submission.merges or not (can_skip or video_run):
+        has_earlier = writer.file.has_earlier
+    if submission.merges or has_earlier or not (can_skip or video_run):
         return Resumed(video_run=video_run)
     with FolderResults(folder) as file:
         count, picture_count = file.keep_finished(_input_test(submission) if can_skip else lambda _: False)

@@ -55,8 +55,8 @@ def _run_into_folder(client: Client, submission: Submission, temporary: Temporar
         Unfinished.remove(folder)
         succeeded, has_written = _write_folder(client, submission, temporary, marker, resuming.Resumed())
     submission.destination.finish(client, submission.tasks, submission.options["tenant"])
+    Unfinished.remove(folder)
     if has_written:
-        Unfinished.remove(folder)
         print_folder_answers(folder, submission.files.items if submission.merges else ())
     return succeeded
 
@@ -78,10 +78,8 @@ def _write_folder(
             if resumed.count and "--skip-done" in str(error):  # it is on another machine, behind a tunnel
                 raise _CannotResumeError("the cluster cannot read the finished results") from error
             raise
-        writer.file.unfinished = resuming.with_jobs(marker, runs)
         with _following(client, runs, temporary):
-            if resumed.count:
-                writer.file.begin()
+            writer.file.mark_unfinished(resuming.with_jobs(marker, runs))
             succeeded = [_collect(client, run, writer, submission) for run in runs]
         has_written = not writer.file.has_earlier
     if not resumed.is_exact(submission, [client.get_job(run.job.name) for run in runs], writer.file.replaced_count):

@@ -88,7 +88,7 @@ def collect_missing(client: Client, job: Job, writer: ResultWriter) -> None:
     """Write the successes of a finished job of items that the folder does not have yet."""
     stored: set[int] = set()
     with writer.file.path.open("rb") as file:
-        for line in file:
+        for line in () if writer.file.has_earlier else file:
             with suppress(ValueError):
                 stored.update(hash((each.name, each.version, each.digest)) for each in entries_of(line))
             if writer.is_resumed and b'"annotated":' in line:

@@ -15,6 +15,7 @@ import unicodedata
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -48,9 +49,6 @@ class FolderResults(ResultFile):
         merges: keep the earlier results that no new one replaces.
         notify: as for `ResultFile`.
 
-    Attributes:
-        unfinished: the marker that the first record leaves in the folder. None if this run cannot be resumed.
-
     Raises:
         FailedPreconditionError: another run is writing the file.
     """
@@ -59,7 +57,7 @@ class FolderResults(ResultFile):
         super().__init__(folder / RESULTS_FILE, notify=notify)
         self._folder = folder
         self.merges = merges
-        self.unfinished: Unfinished | None = None
+        self._marker: Unfinished | None = None
         self._run = Run(0)
         self._job = ""
         self._journal: BinaryIO | None = None
@@ -88,6 +86,11 @@ class FolderResults(ResultFile):
         """After `close`, how many earlier results were replaced. A merge counts a video once per model."""
         return self._run.replaced_count
 
+    def mark_unfinished(self, marker: Unfinished) -> None:
+        """Let the same command resume this run. Otherwise, the first record removes any marker of another run."""
+        self._marker = marker
+        replace(marker, has_earlier=self.has_earlier).write(self._folder)
+
     def keep_finished(self, is_wanted: Callable[[Entry], bool]) -> tuple[int, int]:
         """Remove all lines that `copy_finished` does not copy, and return its counts. Call this before any record."""
         self._complete_last_line()
@@ -107,10 +110,10 @@ class FolderResults(ResultFile):
                 with self.path.open("rb", _BUFFER_BYTES) as file:
                     self._run.replaced_count = sum(1 for _ in file)
             super().begin()
-        if self.unfinished is None:
+        if self._marker is None:
             Unfinished.remove(self._folder)
         else:
-            self.unfinished.write(self._folder)
+            self.mark_unfinished(self._marker)
         self._run.offset = self._complete_last_line()
         self._journal = (self._folder / _JOURNAL).open("wb", buffering=0)
         self._log({"offset": self._run.offset, "check": self._check(self._run.offset)})

@@ -1,4 +1,4 @@
-"""The marker of a run that has begun to write an `--out` folder and has not ended."""
+"""The marker of a run that has queued its jobs for an `--out` folder, and has not ended."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ class Unfinished:
         videos: a hash of the versions of its local videos and weights. Empty if it has no such videos.
         seconds: `Videos.seconds` of those.
         last_frames: `Videos.last_frames` of those.
+        has_earlier: whether the folder still has the results that this run is going to replace.
     """
 
     command: str
@@ -31,6 +32,7 @@ class Unfinished:
     videos: str = ""
     seconds: Mapping[str, float] = field(default_factory=dict)
     last_frames: Mapping[str, int] = field(default_factory=dict)
+    has_earlier: bool = False
 
     @classmethod
     def read(cls, folder: Path) -> Unfinished | None:

@@ -279,6 +279,7 @@ def test_mistakes_are_said_in_a_line(arguments: list[str], code: int, message: s
     assert "Traceback" not in run.stderr
 
 
+@pytest.mark.slow
 def test_jobs_and_workers(server: Server, photos: Path) -> None:
     zoofleet("submit", photos, "-m", "resnet50@random", "-d", address=server.address)
     assert "jobs/1" in zoofleet("jobs", "get", "1", address=server.address).stdout

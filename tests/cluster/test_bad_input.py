@@ -41,6 +41,7 @@ def run(client: Client, items: list[Item], task: Task) -> tuple[Job, dict[str, R
     return client.get_job(job.name), results
 
 
+@pytest.mark.slow
 def test_bad_images_in_a_job(client: Client, media: Path) -> None:
     photo = (media / "rocket.jpg").read_bytes()
     bad: dict[str, tuple[Item, type[ZoofleetError], str]] = {

@@ -135,6 +135,7 @@ SHARDS = {
     [("", 18, {"sidecar": 4}), ("*.tar", 11, {"sidecar": 2}), ("b.tar", 5, {}), ("c/d.parquet", 6, {})],
 )
 @pytest.mark.parametrize("scheme", ["file", "memory"])
+@pytest.mark.slow
 async def test_another_scheduler_continues_from_any_member(tmp_path, scheme, manifest, count, skipped):
     top = f"{tmp_path.as_uri()}/" if scheme == "file" else f"memory://{tmp_path.name}/"
     storage, spec = Storage([top]), spec_of(top + manifest)

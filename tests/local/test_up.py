@@ -50,6 +50,7 @@ def up(redis_installed: None, tmp_path: Path) -> Iterator[Up]:
         up.stop(signal.SIGTERM)
 
 
+@pytest.mark.slow
 def test_jobs_outlive_it_and_nothing_else_does(up: Up, media: Path, tmp_path: Path) -> None:
     with Client(up.address) as client:
         with pytest.raises(PermissionDeniedError, match="--output-prefix"):

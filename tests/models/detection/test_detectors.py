@@ -242,6 +242,7 @@ def test_wrong_targets_are_refused(ssdlite: SSD, targets: Any, message: str) -> 
         ("keypointrcnn_resnet50_fpn", "keypoints", "every target must have keypoints"),
     ],
 )
+@pytest.mark.slow
 def test_targets_of_a_branch_are_demanded(name: str, key: str, message: str) -> None:
     model = _model(name)
     targets = scenes.targets()

@@ -18,6 +18,7 @@ def test_the_smallest_clip_gives_logits_and_smaller_ones_are_refused() -> None:
             model(torch.zeros(shape))
 
 
+@pytest.mark.slow
 def test_gradients_reach_every_parameter_in_training() -> None:
     model = s3d(num_classes=3, dropout=0.0).train()
     model(torch.randn(1, 3, 13, 209, 209)).square().sum().backward()

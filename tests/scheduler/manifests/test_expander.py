@@ -99,6 +99,7 @@ async def check_nothing_is_left(cluster: Cluster, name: str) -> None:
     assert left <= {"format", "bytes", "sequence", "token", "worker", "workers", "departed", "mending"}
 
 
+@pytest.mark.slow
 async def test_a_job_of_many_pages_has_one_result_for_each_line(cluster: Cluster, tmp_path: Path) -> None:
     await start(cluster, tmp_path, manifest_window=500)
     await cluster.start_worker("a", "--batches", "--max-inflight", "128")

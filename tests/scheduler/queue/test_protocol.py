@@ -78,6 +78,7 @@ def test_the_protocol_holds_in_more_orders(redis_server: RedisServer, model: typ
         ("claim", "if after < last then", "if after < last - 1 then", "coverage: "),
     ],
 )
+@pytest.mark.slow
 def test_a_broken_script_is_found(redis_server: RedisServer, script: str, right: str, wrong: str, problem: str) -> None:
     with pytest.raises(AssertionError, match=problem):
         play(redis_server, 3000, {script: (right, wrong)}, derandomize=True, phases=[Phase.generate])

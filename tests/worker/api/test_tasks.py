@@ -158,6 +158,7 @@ async def test_detect_keypoints(worker: Worker, media: Path) -> None:
     assert found.keypoint_names[0] == "nose" and len(found.keypoint_names) == 17
 
 
+@pytest.mark.slow
 async def test_classify_clip(worker: Worker, clip: bytes) -> None:
     task = vision_pb2.Task(model="r3d_18@random")
     task.classify_clip.num_frames = 4

@@ -106,6 +106,7 @@ def entry_file(tmp_path: Path) -> Path:
     return file
 
 
+@pytest.mark.slow
 def test_the_plain_plan_serves_until_a_faster_one_is_found_and_kept(
     runner: Runner[Any], search: Callable[..., PlanStatus], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

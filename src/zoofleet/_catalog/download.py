@@ -9,6 +9,7 @@ where they are in the checkout that the package runs from.
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import http.client
 import os
@@ -112,7 +113,8 @@ def fetch(
         if check_hash:
             _check_hash(path, name, advice)
     except OSError as error:
-        problem = folder_problem(path.parent, error, "TORCH_HOME") if folder is None and original is None else error
+        is_unusable = folder is None and original is None and error.errno != errno.ENOSPC
+        problem = folder_problem(path.parent, error, "TORCH_HOME") if is_unusable else error
         raise WeightsUnavailableError(f"cannot save {url} as {path}: {problem}") from error
     return path
 

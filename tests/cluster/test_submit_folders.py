@@ -185,6 +185,17 @@ def test_a_job_of_videos_is_followed_again_unless_one_has_changed(fleet, options
     assert_as_uninterrupted(command)
 
 
+def test_a_video_that_was_skipped_runs_if_the_results_are_deleted_before_resuming(fleet):
+    for name in ("a", "b"):
+        Path(f"photos/{name}.mp4").write_bytes(video("mp4", "libx264"))
+    submit("photos/a.mp4", "-m", fleet.model)
+    command = ("photos", "-m", fleet.model, "--skip-done", "out")
+    submit(*command, **KILLED)
+    Path("out/results.jsonl").unlink()
+    submit(*command)
+    assert set(read_output("out")["video"].drop_null().to_pylist()) == {"photos/a.mp4", "photos/b.mp4"}
+
+
 @pytest.mark.parametrize("form", ["jsonl", "delta"])
 def test_it_prints_answers_and_counts_beside_an_unchanged_summary(fleet, form):
     printed, notes = submit("photos/0.png", "photos/1.png", "-m", fleet.model, "--output-format", form)

@@ -102,7 +102,7 @@ def resume(client: Client, submission: Submission, marker: Unfinished) -> Resume
                 notice(
                     f"Starting again. To collect the interrupted job instead, run 'zoofleet jobs results {job.name}'."
                 )
-            elif job.of_videos and marker.videos and marker.videos == earlier.videos and not _ended_early(job):
+            elif marker.videos and marker.videos == earlier.videos and _can_follow(job, writer.file.path):
                 video_run = _video_run(job, submission, earlier)
                 notice(f"Resuming {job.name}.")
             else:
@@ -150,8 +150,10 @@ def _existing(client: Client, names: Sequence[str]) -> list[Job]:
     return jobs
 
 
-def _ended_early(job: Job) -> bool:
-    return job.state in (JobState.FAILED, JobState.CANCELLED)
+def _can_follow(job: Job, results: Path) -> bool:
+    """Return whether a job will have the results of all videos that the file lacks."""
+    has_lost_skipped = done_count(job.skipped) and not results.stat().st_size  # `rm out/*` leaves the marker
+    return job.of_videos and job.state not in (JobState.FAILED, JobState.CANCELLED) and not has_lost_skipped
 
 
 def _can_skip(client: Client, submission: Submission) -> bool:

@@ -97,12 +97,13 @@ def resume(client: Client, submission: Submission, marker: Unfinished) -> Resume
     # The lock shows that the run has ended, so its jobs have no reader.
     with closing(submission.open_writer(resumes=not earlier.has_earlier)) as writer:
         writer.file.mark_unfinished(earlier)
+        is_empty = not writer.file.path.stat().st_size
         for job in _existing(client, earlier.jobs):
             if not can_skip and submission.manifest is not None:
                 notice(
                     f"Starting again. To collect the interrupted job instead, run 'zoofleet jobs results {job.name}'."
                 )
-            elif marker.videos and marker.videos == earlier.videos and _can_follow(job, writer.file.path):
+            elif marker.videos and marker.videos == earlier.videos and _can_follow(job, is_empty=is_empty):
                 video_run = _video_run(job, submission, earlier)
                 notice(f"Resuming {job.name}.")
             else:
@@ -150,9 +151,9 @@ def _existing(client: Client, names: Sequence[str]) -> list[Job]:
     return jobs
 
 
-def _can_follow(job: Job, results: Path) -> bool:
-    """Return whether a job will have the results of all videos that the file lacks."""
-    has_lost_skipped = done_count(job.skipped) and not results.stat().st_size  # `rm out/*` leaves the marker
+def _can_follow(job: Job, *, is_empty: bool) -> bool:
+    """Return whether a job will have the results of all videos that the folder lacks."""
+    has_lost_skipped = done_count(job.skipped) and is_empty  # `rm out/*` leaves the marker
     return job.of_videos and job.state not in (JobState.FAILED, JobState.CANCELLED) and not has_lost_skipped
 
 

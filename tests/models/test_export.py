@@ -2,7 +2,7 @@
 
 One model for each file of architectures is taken. Most are held against themselves, on another batch size than they
 were exported with. The others are built without numbers, for which the shapes say what there is to say, are exported
-only, and run in CI alone.
+only.
 
 Of detectors these are the backbone and the heads: what lies between them makes as many boxes as there are. INT8 models
 hold packed weights, which torch.export does not take; before the conversion they are the float networks.
@@ -23,7 +23,7 @@ from zoofleet.models import get_model
 from zoofleet.models.detection import Detector
 from zoofleet.models.detection.generalized_rcnn import GeneralizedRCNN
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.weekly]
 
 CATALOG = _catalog.builders()
 

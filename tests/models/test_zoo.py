@@ -88,5 +88,6 @@ def test_a_wider_model_equals_the_reference(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", parts.marked(reference.smallest_of_each_file(), QUICKEST))
+@pytest.mark.weekly
 def test_two_threads_on_one_model_equal_one(name: str) -> None:
     checks.assert_thread_safe(name)

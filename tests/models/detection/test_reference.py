@@ -36,6 +36,7 @@ def test_output_equals_the_reference(built: Built) -> None:
     checks.assert_output(built)
 
 
+@pytest.mark.weekly
 def test_losses_equal_the_reference(built: Built) -> None:
     assert isinstance(built.model, Detector)
     found, facts = scenes.losses(built.model), reference.load("losses.json")[built.name]
@@ -49,6 +50,7 @@ def test_losses_equal_the_reference(built: Built) -> None:
 @pytest.mark.parametrize(
     "name", parts.marked([name for name in reference.smallest_of_each_file() if name in scenes.NAMES], QUICK)
 )
+@pytest.mark.weekly
 def test_gradients_are_finite_and_reach_every_parameter(name: str) -> None:
     model = scenes.small(name).train()
     nothing = [{key: value[:0] for key, value in target.items()} for target in scenes.targets()]

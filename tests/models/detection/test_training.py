@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from zoofleet.models import get_model
 from zoofleet.models.detection.keypoint_rcnn import KeypointRCNNHeads
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.weekly]
 
 STEPS = 20
 

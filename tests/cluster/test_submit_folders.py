@@ -185,6 +185,18 @@ def test_a_job_of_videos_is_followed_again_unless_one_has_changed(fleet, options
     assert_as_uninterrupted(command)
 
 
+def test_a_manifest_of_videos_is_followed_again_and_then_updated(fleet):
+    for name in ("a", "b"):
+        Path(f"{name}.mp4").write_bytes(video("mp4", "libx264"))
+    command = ("--manifest", "*.mp4", "-m", fleet.model, "--track")
+    submit(*command, signal_at=(".journal", 2, signal.SIGKILL), code=-9)
+    block_until(lambda: newest_job(fleet).finished, "the job still runs")
+    Path("b.mp4").rename("c.mp4")
+    printed, notes = submit(*command)
+    assert "Resuming jobs/" in notes and "Starting again" not in notes and "skipped 1 " in printed
+    assert_as_uninterrupted(command)
+
+
 def test_a_video_that_was_skipped_runs_if_the_results_are_deleted_before_resuming(fleet):
     for name in ("a", "b"):
         Path(f"photos/{name}.mp4").write_bytes(video("mp4", "libx264"))

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import os
 import time
 from collections import deque
+from collections.abc import Awaitable
 from typing import Final
 
 from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLargeError
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.frame_journal import FrameJournal, FrameJournals
 from zoofleet.worker.api.frame_runs import FrameRuns
 from zoofleet.worker.api.video_task import TaskState, keeps_yuv_for, min_side_for, task_state
 from zoofleet.worker.api.vision_task import VisionTask
@@ -46,6 +49,7 @@ class Segments:
         self._residency = residency
         self.at_once = max(config.resolved_threads(), _MIN_AT_ONCE)
         self._turns = asyncio.Semaphore(self.at_once)
+        self._journals = FrameJournals(os.environ.get("ZOOFLEET_FRAME_JOURNALS", ""))  # from a temporary cluster
 
     async def run(
         self, task: VisionTask, item_id: str, item: vision_pb2.Item, deadline: int | None
@@ -80,10 +84,12 @@ class Segments:
         results, missing_count = vision_pb2.SegmentResults(), 0
         if taken.frames:
             async with self._turns:
+                data = segment.SerializeToString()
+                journal = self._journals.open(task.message, item_id, data)
                 frames = DecodedFrames(
                     decode,
                     self._config,
-                    segment.SerializeToString(),
+                    data,
                     bulk=task.bulk,
                     min_side=min_side,
                     keeps_yuv=keeps_yuv,
@@ -92,10 +98,11 @@ class Segments:
                     state.skipped = -taken.earlier_count % state.stride  # clips begin where they do in the whole video
                     with self._pipeline.batcher.beside_decoder():
                         results = await self._analyze(
-                            state, frames, segment.first_frame + segment.context_count, deadline
+                            state, frames, segment.first_frame + segment.context_count, deadline, journal
                         )
                 finally:
                     await asyncio.shield(frames.close())
+            self._journals.finish(journal)
             missing_count = frames.missing_count
         if segment.HasField("placement"):
             results.placement.CopyFrom(segment.placement)
@@ -116,7 +123,7 @@ class Segments:
         return result
 
     async def _analyze(
-        self, state: TaskState, frames: DecodedFrames, first_index: int, deadline: int | None
+        self, state: TaskState, frames: DecodedFrames, first_index: int, deadline: int | None, journal: FrameJournal
     ) -> vision_pb2.SegmentResults:
         """Return the results of the frames from `first_index` on."""
         results = vision_pb2.SegmentResults()
@@ -125,13 +132,17 @@ class Segments:
         runs = FrameRuns(self._pipeline, state.task, deadline)
         running: deque[tuple[TakenFrame, bool, bool]] = deque()
 
+        def result_of(index: int) -> Awaitable[vision_pb2.Result]:
+            return journal.saved(index) if index in journal else journal.saving(index, runs.next())
+
         async def write_first() -> None:
             nonlocal size
             frame, has_result, needs_model = running.popleft()
             written = results.frames.add(frame_index=frame.index, ticks=frame.ticks, key_frame=frame.is_key)
             written.pts.FromNanoseconds(int(frame.pts * 1e9))
             if has_result:
-                written.results.append(await state.result(frame, runs.next() if needs_model else None, self._pipeline))
+                computed = result_of(frame.index) if needs_model else None
+                written.results.append(await state.result(frame, computed, self._pipeline))
             size += written.ByteSize()
             if size > SEGMENT_RESULT_BYTES:
                 raise ItemTooLargeError(
@@ -146,7 +157,7 @@ class Segments:
                 if frame.index < first_index:
                     continue
                 needs_model = False
-                if item is not None and (needs_model := state.needs_model(frame, 0)):
+                if item is not None and (needs_model := state.needs_model(frame, 0)) and frame.index not in journal:
                     runs.add(str(frame.index), item)
                 running.append((frame, item is not None, needs_model))
                 gathered += 1

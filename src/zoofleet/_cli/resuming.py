@@ -1,7 +1,7 @@
 """Resumes an interrupted `submit` into a local folder, with the results that an uninterrupted run would give.
 
-The finished results stay, and the new jobs skip them if they are still fresh. A job of unchanged local videos is
-followed again instead, because only the cluster has the segments of an unfinished video.
+The finished results stay, and the new jobs skip them if they are still fresh. A job of videos is followed again,
+unless local ones have changed, because only the cluster has the segments of an unfinished video.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from zoofleet import Client, Detect, Job, JobState, Videos
 from zoofleet._catalog import ModelName
 from zoofleet._cli.console import counted, notice
 from zoofleet._cli.queueing import Run, reads_local_files
-from zoofleet._cli.results.collect import collect_missing
+from zoofleet._cli.results.collect import collect, collect_missing
 from zoofleet._cli.results.output import ResultWriter
 from zoofleet._cli.submission import Submission
 from zoofleet._outputs.updates.done_items import done_count
@@ -106,6 +106,9 @@ def resume(client: Client, submission: Submission, marker: Unfinished) -> Resume
             elif marker.videos and marker.videos == earlier.videos and _can_follow(job, is_empty=is_empty):
                 video_run = _video_run(job, submission, earlier)
                 notice(f"Resuming {job.name}.")
+            elif submission.manifest is not None and _can_follow(job, is_empty=is_empty):
+                notice(f"Resuming {job.name}. A second job then checks for new, changed and failed files.")
+                collect(client, job, writer, video_tasks=submission.video_tasks)
             else:
                 _take_results(client, job, writer)
         has_earlier = writer.file.has_earlier

@@ -147,9 +147,7 @@ def _following(client: Client, runs: Sequence[Run], temporary: TemporaryCluster 
 
 def _is_followed_again(run: Run) -> bool:
     """Return whether the repeated command needs a job itself, because no output has a part of a video."""
-    if run.job.output is None:
-        return run.videos is not None
-    return run.job.of_videos and run.job.output.format is OutputFormat.DELTA
+    return run.job.of_videos and (run.job.output is None or run.job.output.format is OutputFormat.DELTA)
 
 
 def _detach(run: Run) -> bool:

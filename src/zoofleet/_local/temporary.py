@@ -134,6 +134,7 @@ def _start_up(folder: Path, shared: Path, lock: int) -> subprocess.Popen[bytes]:
     environment["ZOOFLEET_SHARED_DATA_DIR"] = str(shared)
     environment["ZOOFLEET_SHARED_BLOB_URI"] = os.environ.get("ZOOFLEET_BLOB_URI") or str(shared / "blobs")
     environment.setdefault("ZOOFLEET_TABLE_COMMIT_INTERVAL", "10")
+    environment["ZOOFLEET_FRAME_JOURNALS"] = str(folder / "frames")
     environment["PYTHONPATH"] = _launcher.import_path()
     with (folder / _LOG).open("wb") as log:
         return subprocess.Popen(

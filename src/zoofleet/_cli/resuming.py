@@ -17,7 +17,7 @@ from zoofleet import Client, Detect, Job, JobState, Videos
 from zoofleet._catalog import ModelName
 from zoofleet._cli.console import counted, notice
 from zoofleet._cli.queueing import Run, reads_local_files
-from zoofleet._cli.results.collect import collect, collect_missing
+from zoofleet._cli.results.collect import collect, collect_missing, ended_early
 from zoofleet._cli.results.output import ResultWriter
 from zoofleet._cli.submission import Submission
 from zoofleet._outputs.updates.done_items import done_count
@@ -52,7 +52,7 @@ class Resumed:
 
     def is_exact(self, submission: Submission, jobs: Sequence[Job], replaced_count: int) -> bool:
         """Return whether the jobs have skipped or replaced each finished result. If not, its item is gone."""
-        if not self.count or any(job.state is not JobState.SUCCEEDED for job in jobs):
+        if any(job.state is not JobState.SUCCEEDED for job in jobs):
             return True
         skipped = sum(done_count(job.skipped) * len(job.tasks) for job in jobs)
         kept = self.count - replaced_count
@@ -157,7 +157,7 @@ def _existing(client: Client, names: Sequence[str]) -> list[Job]:
 def _can_follow(job: Job, *, is_empty: bool) -> bool:
     """Return whether a job will have the results of all videos that the folder lacks."""
     has_lost_skipped = done_count(job.skipped) and is_empty  # `rm out/*` leaves the marker
-    return job.of_videos and job.state not in (JobState.FAILED, JobState.CANCELLED) and not has_lost_skipped
+    return job.of_videos and not ended_early(job) and not has_lost_skipped
 
 
 def _can_skip(client: Client, submission: Submission) -> bool:

@@ -82,8 +82,10 @@ def _write_folder(
             writer.file.mark_unfinished(resuming.with_jobs(marker, runs))
             succeeded = [_collect(client, run, writer, submission) for run in runs]
         has_written = not writer.file.has_earlier
-    if not resumed.is_exact(submission, [client.get_job(run.job.name) for run in runs], writer.file.replaced_count):
-        raise _CannotResumeError("the input no longer has some items of the interrupted run")
+    if resumed.count:
+        jobs = [client.get_job(run.job.name) for run in runs]
+        if not resumed.is_exact(submission, jobs, writer.file.replaced_count):
+            raise _CannotResumeError("the input no longer has some items of the interrupted run")
     return all(succeeded), has_written
 
 

@@ -198,7 +198,8 @@ def _estimated_total(job: Job, done: float) -> int | None:
     return round(done * expected_results(job) / job.committed_count)
 
 
-def _ended_early(job: Job) -> bool:
+def ended_early(job: Job) -> bool:
+    """Return whether a job has failed or was cancelled."""
     return job.state.name in ("FAILED", "CANCELLED")
 
 
@@ -207,11 +208,11 @@ def _is_failed_start(client: Client, job: Job, file: FolderResults) -> bool:
     if not file.has_earlier:
         return False
     job = client.get_job(job.name)
-    return _ended_early(job) and job.committed_count == job.error_count
+    return ended_early(job) and job.committed_count == job.error_count
 
 
 def _report(job: Job, file: FolderResults, failures: Failures, counts: str, extra: str, *, is_whole: bool) -> bool:
-    if is_whole and job.finished and not _ended_early(job):
+    if is_whole and job.finished and not ended_early(job):
         file.set_complete(is_complete=True, manifest=uri_name(job.manifest_uri))
     if file.has_earlier:
         target = f"; kept the earlier results in {file.path}"
@@ -221,7 +222,7 @@ def _report(job: Job, file: FolderResults, failures: Failures, counts: str, extr
     print_failures(failures)
     stdout().print(f"{escape(job.name)} {job_state(job)}: {escape(counts + target)}", soft_wrap=True)
     print_details(job)
-    return not failures and not _ended_early(job)
+    return not failures and not ended_early(job)
 
 
 def await_output(client: Client, job: Job, unsent: Failures, seconds: float = 0.0) -> bool:

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pytest
 import torch
+from tests.support.forked import PYTHON
 from tests.support.waiting import until
 from tests.support.worker.small_models import SMALL, SMALLER, TINY
 
 from zoofleet._catalog import ModelName
+from zoofleet._serving.server.allocator import reuse_large_blocks
 from zoofleet.errors import FailedPreconditionError, NotFoundError, ResourceExhaustedError
 from zoofleet.models import get_model
 from zoofleet.worker import WorkerConfig
@@ -93,7 +97,14 @@ async def test_a_model_over_the_budget_is_refused() -> None:
 
 
 @pytest.mark.slow
-async def test_unloading_gives_memory_back() -> None:
+def test_unloading_gives_memory_back() -> None:
+    # In a process of its own, with a worker's single heap. Here, each thread's heap would keep up to 64 MB.
+    subprocess.run([PYTHON, "-m", __name__], check=True)
+
+
+async def load_and_unload_repeatedly() -> None:
+    # With a second thread, the unload can overtake the thread that loaded the model and still refers to it.
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
     models = residency(10**9)
     large = ModelName.parse("r3d_18@random")  # 133 MB
     in_use = []
@@ -107,3 +118,8 @@ async def test_unloading_gives_memory_back() -> None:
         assert freed > 0.5 * resident.memory_bytes
     # What the first round leaves behind may stay, but nothing adds up.
     assert in_use[2] - in_use[0] < 0.5 * resident.memory_bytes
+
+
+if __name__ == "__main__":
+    reuse_large_blocks()
+    asyncio.run(load_and_unload_repeatedly())

@@ -117,7 +117,9 @@ def resume(client: Client, submission: Submission, marker: Unfinished) -> Resume
     with FolderResults(folder) as file:
         count, picture_count = file.keep_finished(_input_test(submission) if can_skip else lambda _: False)
     if count:
-        notice(f"Resuming the interrupted run, which has {counted(count, 'finished result')} in {file.path}.")
+        has_videos = submission.files.videos or submission.files.manifest_has_videos
+        unit = " A whole video counts as one result per model." if has_videos else ""
+        notice(f"Resuming the interrupted run, which has {counted(count, 'finished result')} in {file.path}.{unit}")
     return Resumed(count, picture_count, video_run)
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -229,14 +230,48 @@ def test_it_ends_with_the_command_which_then_resumes(site, monkeypatch, form, sa
 @pytest.mark.parametrize(("form", "number"), [("jsonl", signal.SIGTERM), ("delta", signal.SIGKILL)])
 def test_it_keeps_the_job_of_a_video_for_the_repeated_command(form, number):
     Path("long.mp4").write_bytes(video("mp4", "libx264", count=4000, options={"preset": "ultrafast"}))
-    arguments = ("submit", "long.mp4", "-m", "Best Model.onnx", "--output-format", form)
+    if is_table := form == "delta":
+        Path("old.mp4").write_bytes(video("mp4", "libx264", count=5))
+    arguments = ("submit", "*.mp4", "-m", "Best Model.onnx", "--output-format", form)
     command = start(*arguments)
     block_until(committed_count, "no result")
     stop(command, number)
     assert stored_count() < 4000
-    assert "Resuming jobs/" in finish(start(*arguments))
-    assert sorted(read_output("out")["frame"].to_pylist()) == list(range(4000))
+    Path("old.mp4").unlink(missing_ok=True)
+    printed = finish(start(*arguments))
+    assert "Resuming jobs/" in printed
+    assert ("rows of 1 deleted or renamed video, such as old.mp4" in printed) == is_table
+    rows = read_output("out", columns=["video", "frame"]).to_pylist()
+    assert sorted(row["frame"] for row in rows if row["video"] != "old.mp4") == list(range(4000))
     assert [each.name for each in Path("data/temporary").iterdir() if each.is_dir()] == []
+
+
+@pytest.mark.parametrize(
+    ("change", "frame_count", "failed"),
+    [("replace a video", 605, []), ("delete a video", 600, ["0.mp4", "2.mp4"]), ("delete the table", 610, [])],
+)
+def test_a_resumed_recording_fails_only_if_its_table_keeps_an_error(change, frame_count, failed):
+    Path("videos").mkdir()
+    for name, count in (("1.mp4", 600), ("2.mp4", 10)):
+        Path("videos", name).write_bytes(video("mp4", "libx264", count=count, options={"preset": "ultrafast"}))
+    if failed:
+        Path("videos/0.mp4").write_bytes(b"damaged")
+    arguments = ("submit", "videos", "-m", "Best Model.onnx", "--one-recording", "--output-format", "delta")
+    command = start(*arguments)
+    block_until(lambda: any(each.stat().st_size for each in Path("data/temporary").glob("*/kept")), "no job")
+    stop(command, signal.SIGKILL)
+    if change == "replace a video":
+        Path("videos/2.mp4").write_bytes(video("mp4", "libx264", count=5))
+    elif change == "delete a video":
+        Path("videos/2.mp4").unlink()
+    else:
+        shutil.rmtree("out")
+    printed = finish(start(*arguments), 1 if failed else 0)
+    rows = read_output("out").to_pylist()
+    assert sorted(Path(row["video"]).name for row in rows if row["error"]) == failed
+    assert len(rows) == frame_count + len(failed)
+    assert all(name in printed.partition("The table keeps these errors")[2] for name in failed)
+    assert "does not see the job's files" not in printed
 
 
 def test_a_table_in_a_bucket_on_a_machine_whose_gpu_torch_cannot_use(s3, tmp_path, monkeypatch):  # noqa: F811

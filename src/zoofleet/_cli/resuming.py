@@ -83,7 +83,7 @@ def with_jobs(marker: Unfinished, runs: Sequence[Run]) -> Unfinished:
     return marker if videos is None else replace(marker, seconds=videos.seconds, last_frames=videos.last_frames)
 
 
-def resume(client: Client, submission: Submission, marker: Unfinished) -> Resumed:
+def resume(client: Client, submission: Submission, marker: Unfinished, *, is_temporary: bool) -> Resumed:
     """Take over the results and jobs of an interrupted run of the same command, if the folder has one.
 
     Raises:
@@ -100,9 +100,8 @@ def resume(client: Client, submission: Submission, marker: Unfinished) -> Resume
         is_empty = not writer.file.path.stat().st_size
         for job in _existing(client, earlier.jobs):
             if not can_skip and submission.manifest is not None:
-                notice(
-                    f"Starting again. To collect the interrupted job instead, run 'zoofleet jobs results {job.name}'."
-                )
+                advice = f" To collect the interrupted job instead, run 'zoofleet jobs results {job.name}'."
+                notice("Starting again." + ("" if is_temporary else advice))
             elif marker.videos and marker.videos == earlier.videos and _can_follow(job, is_empty=is_empty):
                 video_run = _video_run(job, submission, earlier)
                 notice(f"Resuming {job.name}.")
@@ -188,11 +187,12 @@ def _take_results(client: Client, job: Job, writer: ResultWriter) -> None:
 def _input_test(submission: Submission) -> Callable[[Entry], bool]:
     """Return a test of whether a stored result's item may still be in the input."""
     if submission.manifest is not None:
-        return _may_exist
+        return lambda entry: may_exist(entry.source)
     videos = set(map(LocalSources().uri, submission.files.videos))
     return lambda entry: entry.name in submission.files.items or entry.source in videos
 
 
-def _may_exist(entry: Entry) -> bool:
-    uri = entry.source.partition(" ")[0].partition("#")[0]  # the first of a pair, or a member's shard
+def may_exist(source: str) -> bool:
+    """Return False if a result's source is a local file that is gone."""
+    uri = source.partition(" ")[0].partition("#")[0]  # the first of a pair, or a member's shard
     return not uri.startswith("file:") or os.path.lexists(path_of(uri))

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from zoofleet import Client, JobState, OutputFormat
-from zoofleet._cli import resuming
+from zoofleet import Client, Job, OutputFormat
+from zoofleet._cli import kept_jobs, resuming
 from zoofleet._cli.console import notice, stderr, stdout
 from zoofleet._cli.delta_output import in_turn
 from zoofleet._cli.queueing import Run, queue_jobs
@@ -43,7 +43,7 @@ def run_submission(client: Client, submission: Submission, temporary: TemporaryC
 
 def _run_into_folder(client: Client, submission: Submission, temporary: TemporaryCluster | None) -> bool:
     folder, marker = submission.destination.folder, resuming.describe(client, submission)
-    resumed = resuming.resume(client, submission, marker)
+    resumed = resuming.resume(client, submission, marker, is_temporary=temporary is not None)
     if temporary is not None and resumed.video_run is None:
         for job in client.list_jobs():  # kept for a folder that was deleted or replaced
             if not job.finished:
@@ -90,7 +90,9 @@ def _write_folder(
 
 
 def _run_with_output(client: Client, submission: Submission, temporary: TemporaryCluster | None) -> bool:
-    is_whole = temporary is None or _finish_kept_jobs(client, submission, temporary)
+    kept = [] if temporary is None else kept_jobs.take_over(client, submission)
+    if kept:
+        _finish_kept_jobs(client, kept, temporary)
     runs = _queue(client, submission)
     with _following(client, runs, temporary):
         succeeded = [_await_output(client, run) for run in runs]
@@ -98,27 +100,15 @@ def _run_with_output(client: Client, submission: Submission, temporary: Temporar
         submission.destination.finish(client, submission.tasks, submission.options["tenant"])
     for run in runs:
         print_job_answers(client, run.job.name)
-    return is_whole and all(succeeded)
+    return all(succeeded) and not kept_jobs.report_leftovers(kept)
 
 
-def _finish_kept_jobs(client: Client, submission: Submission, temporary: TemporaryCluster) -> bool:
-    """Follow the video jobs of an interrupted run into a table. Return False for errors that no new job will repeat."""
-    runs = [Run(job) for job in client.list_jobs() if job.of_videos]
-    is_deleted = submission.destination.is_local_table and not submission.destination.folder.exists()
-    for job in (run.job for run in runs):
-        weights = {task.model for task in job.tasks if task.model_name}
-        if not is_deleted and weights <= set(resuming.pinned_weights(client, submission)):
-            notice(f"Resuming {job.name}.")
-        elif not job.finished:
-            client.cancel_job(job.name)
-    with _following(client, runs, temporary):
-        failed = [client.get_job(run.job.name) for run in runs if not _await_output(client, run)]
-    for run in runs:
-        print_job_answers(client, run.job.name)
-    if runs:
-        notice("Checking for new and changed files.")
-    # A recording skips the files that it knows are damaged.
-    return not (submission.is_one_recording and any(job.state is JobState.SUCCEEDED for job in failed))
+def _finish_kept_jobs(client: Client, jobs: Sequence[Job], temporary: TemporaryCluster | None) -> None:
+    with _following(client, list(map(Run, jobs)), temporary):
+        for job in jobs:
+            await_output(client, job, ())
+            print_job_answers(client, job.name)
+    notice("Checking for new and changed files.")
 
 
 def _queue(client: Client, submission: Submission, video_run: Run | None = None) -> list[Run]:

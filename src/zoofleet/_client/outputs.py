@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar, overload
 
 from zoofleet._outputs.delta.log_copy import Lister, Opener
 from zoofleet._portable import path_of, slashed
@@ -88,6 +88,21 @@ def read_counts(
     from zoofleet._tracking.stored_counts import COLUMNS, stored_counts
 
     return _read(uri, COLUMNS, lambda reader, name: stored_counts(lambda: reader.scan(name), calendar))
+
+
+def video_outcomes(uri: str, jobs: Collection[str]) -> list[dict[str, Any]]:
+    """Return `video`, `source` and `error` of these jobs' rows in a Delta table that end a video or have failed.
+
+    Raises the errors of `read_output`.
+    """
+    import pyarrow.compute as pc
+
+    is_wanted = pc.field("_job").isin(jobs) & (pc.field("source").is_valid() | pc.field("error").is_valid())
+
+    def read(reader: OutputReader, name: str) -> list[dict[str, Any]]:
+        return [row for rows in reader.scan(name) for row in rows.filter(is_wanted).to_pylist()]
+
+    return _read(uri, ("video", "source", "error", "_job"), read)
 
 
 def _read(uri: str | os.PathLike[str], columns: Sequence[str] | None, read: Callable[[OutputReader, str], _T]) -> _T:

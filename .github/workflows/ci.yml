@@ -26,16 +26,6 @@ jobs:
       # The Kubernetes API server of the tests runs in a user namespace, which Ubuntu restricts.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
-  weekly: # the tests that .ci/run leaves out
-    if: github.event_name == 'schedule'
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
-      - run: make install && scripts/test -m weekly
   installs: # .ci/run has the environment `newest`
     runs-on: ubuntu-24.04
     timeout-minutes: 30

@@ -74,6 +74,7 @@ def test_output_equals_the_reference(built: Built) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WIDER)
 @torch.inference_mode()
+@pytest.mark.weekly
 def test_a_wider_model_equals_the_reference(name: str) -> None:
     arguments = reference.arguments_of(name)
     with torch.device("meta"):

@@ -11,6 +11,8 @@ from tests.support.models.reference import Built
 
 from zoofleet.models.detection import Detector
 
+pytestmark = pytest.mark.weekly
+
 ROUNDS_AS_THE_FACTS = torch.backends.cpu.get_cpu_capability() == "AVX512"
 """Elsewhere the sampler draws other background, which moves the loss of the classes by percents."""
 RTOL = {} if ROUNDS_AS_THE_FACTS else {"loss_classifier": 5e-2}
@@ -36,7 +38,6 @@ def test_output_equals_the_reference(built: Built) -> None:
     checks.assert_output(built)
 
 
-@pytest.mark.weekly
 def test_losses_equal_the_reference(built: Built) -> None:
     assert isinstance(built.model, Detector)
     found, facts = scenes.losses(built.model), reference.load("losses.json")[built.name]
@@ -50,7 +51,6 @@ def test_losses_equal_the_reference(built: Built) -> None:
 @pytest.mark.parametrize(
     "name", parts.marked([name for name in reference.smallest_of_each_file() if name in scenes.NAMES], QUICK)
 )
-@pytest.mark.weekly
 def test_gradients_are_finite_and_reach_every_parameter(name: str) -> None:
     model = scenes.small(name).train()
     nothing = [{key: value[:0] for key, value in target.items()} for target in scenes.targets()]

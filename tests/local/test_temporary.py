@@ -237,12 +237,14 @@ def test_it_keeps_the_job_of_a_video_for_the_repeated_command(form, number):
     block_until(committed_count, "no result")
     stop(command, number)
     assert stored_count() < 4000
-    Path("old.mp4").unlink(missing_ok=True)
-    printed = finish(start(*arguments))
+    if is_table:
+        Path("old.mp4").unlink()
+        Path("new.mp4").write_bytes(b"damaged")  # its error must not hide the warning
+    printed = finish(start(*arguments), 1 if is_table else 0)
     assert "Resuming jobs/" in printed
     assert ("rows of 1 deleted or renamed video, such as old.mp4" in printed) == is_table
     rows = read_output("out", columns=["video", "frame"]).to_pylist()
-    assert sorted(row["frame"] for row in rows if row["video"] != "old.mp4") == list(range(4000))
+    assert sorted(row["frame"] for row in rows if row["video"] == "long.mp4") == list(range(4000))
     assert [each.name for each in Path("data/temporary").iterdir() if each.is_dir()] == []
 
 

@@ -100,7 +100,10 @@ def _run_with_output(client: Client, submission: Submission, temporary: Temporar
         submission.destination.finish(client, submission.tasks, submission.options["tenant"])
     for run in runs:
         print_job_answers(client, run.job.name)
-    return all(succeeded) and not kept_jobs.report_leftovers(kept)
+    outputs = (client.get_job(run.job.name).output for run in runs)
+    if kept and all(output and not output.error for output in outputs):  # or the table may be unreadable
+        succeeded.append(not kept_jobs.report_leftovers(kept))
+    return all(succeeded)
 
 
 def _finish_kept_jobs(client: Client, jobs: Sequence[Job], temporary: TemporaryCluster | None) -> None:

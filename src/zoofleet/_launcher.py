@@ -103,13 +103,14 @@ def limit_memory(size: int, *, is_final: bool = False) -> None:
 @contextlib.contextmanager
 def importing() -> Iterator[None]:
     """Pause garbage collection during large imports, whose objects live as long as the process."""
-    was_enabled = gc.isenabled()
+    was_enabled, module_count = gc.isenabled(), len(sys.modules)
     gc.disable()
     try:
         yield
     finally:
         # This pair moves all objects to the oldest generation, so that the next collection does not scan them.
-        if not gc.get_freeze_count():
+        # Counting frozen objects visits each of them, so it is skipped if nothing was imported.
+        if len(sys.modules) > module_count and not gc.get_freeze_count():
             gc.freeze()
             gc.unfreeze()
         if was_enabled:

@@ -35,6 +35,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # What a shell runs in the background ignores Ctrl-C, and so would all processes that tests start and interrupt.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    # The same holds for SIGHUP under nohup. Unlike SIG_IGN, a handler is not inherited.
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
     os.environ["ORT_DISABLE_TELEMETRY"] = os.environ["GCSFS_NO_TELEMETRY"] = "1"
     os.environ["ZOOFLEET_EXACT_ENGINE"] = "eager"  # or results would depend on the plan cache and the load
     WorkerConfig.__init__ = partialmethod(WorkerConfig.__init__, exact_engine="eager")  # the same in this process

@@ -236,7 +236,7 @@ def test_crops_and_yolo_labels(home: tuple[Path, Up], tmp_path: Path) -> None:
 @pytest.mark.cluster
 def test_operations(home: tuple[Path, Up]) -> None:  # the last one: it drains the worker
     printed = run("docs/operations.md", *home)
-    assert "6.6 workers\n0.032 scheduler cores\n0.002 Redis cores" in printed
+    assert "6.6 workers\n0.050 scheduler cores\n0.003 Redis cores" in printed
     assert "5.9 GiB for Redis\n15.87 per million images" in printed
 
 

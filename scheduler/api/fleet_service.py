@@ -110,6 +110,7 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
     ) -> fleet_pb2.Worker:
         async with aborting(context):
             worker = await self._fleet.get(parse_worker_name(request.name))
+            await self._fleet.catch_up([worker.worker_id])
         return _shown(worker)
 
     async def ListWorkers(  # noqa: D102, N802
@@ -118,6 +119,7 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
         async with aborting(context):
             workers = await self._fleet.read()
             names, token = pages.page("workers", list(workers), request.page_size, request.page_token, _DEFAULT_PAGE)
+            await self._fleet.catch_up(names)
         return fleet_pb2.ListWorkersResponse(workers=[_shown(workers[name]) for name in names], next_page_token=token)
 
     async def DrainWorker(  # noqa: D102, N802

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -32,6 +32,9 @@ _log: Final = logging.getLogger(__name__)
 
 _RETRY: Final = 0.2
 """Seconds after which the registry is read again where it could not be."""
+
+_CATCH_UP_SECONDS: Final = 2.0
+"""Maximum wait for a registered worker to appear in the view. It never does if it has left again."""
 
 _UNSERVED_MS: Final = 60_000
 """How long a direct call that found no worker counts as demand. KEDA polls every 30 seconds by default."""
@@ -170,6 +173,7 @@ class Fleet:
         self._changed: set[str] = set()
         self._unserved: set[str] = set()
         self._wake = asyncio.Event()
+        self._refreshed = asyncio.Event()
         self._closing: set[asyncio.Task[None]] = set()
         self.on_change: Callable[[Iterable[str]], None] = lambda _: None
         """Called with the ids of the workers that have joined, changed or left."""
@@ -303,6 +307,14 @@ class Fleet:
         """Return all workers of the registry by id."""
         return {name: WorkerRecord.parse(name, fields) for name, fields in (await self._read_all()).items()}
 
+    async def catch_up(self, worker_ids: Collection[str]) -> None:
+        """Wait until the view has these registered workers, so that a client that is shown them can use them."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CATCH_UP_SECONDS):
+                while any(each not in self._workers for each in worker_ids):
+                    self._refreshed.clear()
+                    await self._refreshed.wait()
+
     async def _read_all(self) -> dict[str, dict[bytes, bytes]]:
         rows = await self._store.run("workers")
         return {name.decode(): dict(zip(flat[::2], flat[1::2], strict=True)) for name, flat in rows}
@@ -400,6 +412,7 @@ class Fleet:
                 channel.get_state(try_to_connect=True)
                 self._channels[worker_id] = channel
         self.on_change([*gone, *found])
+        self._refreshed.set()
 
     async def _record_unserved(self) -> None:
         pools, self._unserved = self._unserved, set()

@@ -20,6 +20,7 @@ from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, Resou
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.api.http.bodies import Bodies
 from zoofleet.scheduler.api.http.query import parameter_name, parse_query
+from zoofleet.scheduler.fleet.registry import Fleet
 
 PREDICT = "/v1/models/resnet50:predict"
 FORM = {"content-type": "multipart/form-data; boundary=b"}
@@ -112,6 +113,20 @@ def test_classification_options_apply_to_the_crops():
 def test_a_wrong_query_is_named(model, query, message):
     with pytest.raises(InvalidArgumentError, match=message):
         resolve(parse_query(model, [pair.split("=") for pair in query.split()])[0])
+
+
+async def test_a_listed_worker_takes_requests_although_the_routing_table_lags(cluster, monkeypatch):
+    refresh = Fleet._refresh
+
+    async def late(self, **options):
+        await asyncio.sleep(0.3)
+        await refresh(self, **options)
+
+    monkeypatch.setattr(Fleet, "_refresh", late)
+    api = await start(cluster)
+    await cluster.start_worker("w")
+    status, record = await api.ask(b"photo")
+    assert status == 200, record
 
 
 async def test_every_kind_of_body_gives_the_same_bytes_to_the_worker(cluster):

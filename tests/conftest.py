@@ -58,7 +58,7 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(autouse=True)
 def fresh_consoles() -> None:
     """Forget the command's consoles, which hold the streams of an earlier test."""
-    if console := sys.modules.get("zoofleet._cli.console"):
+    if console := sys.modules.get("zoofleet._terminal.console"):
         console.stdout.cache_clear()
         console.stderr.cache_clear()
 

@@ -15,8 +15,8 @@ from typer.testing import CliRunner
 from zoofleet import Job
 from zoofleet._catalog import ModelName
 from zoofleet._cli import _commands, doctor, jobs, options, reports, top
-from zoofleet._cli.console import job_state
 from zoofleet._serving.findings import Verdict
+from zoofleet._terminal.console import job_state
 from zoofleet._wire.status import to_status
 from zoofleet.errors import InvalidArgumentError, NotFoundError, UnknownModelError, WeightsUnavailableError
 from zoofleet.v1 import jobs_pb2

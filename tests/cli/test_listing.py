@@ -13,9 +13,9 @@ from tests.support.client.cli import zoofleet
 from tests.support.client.server import Server
 
 from zoofleet import Job, LoadedModel, Worker
-from zoofleet._cli.console import escape, job_table, table
 from zoofleet._cli.listing import print_list
 from zoofleet._cli.workers import with_weight_names, worker_table
+from zoofleet._terminal.console import escape, job_table, table
 from zoofleet.errors import DeadlineExceededError
 from zoofleet.v1 import fleet_pb2, jobs_pb2, vision_pb2
 

@@ -13,7 +13,8 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from zoofleet import OutputFormat
-from zoofleet._cli import _commands, console
+from zoofleet._cli import _commands
+from zoofleet._terminal import console
 from zoofleet._wire.kinds import TaskKind, resolve
 from zoofleet._wire.task_options import OPTIONS, VIDEO_OPTIONS
 from zoofleet.errors import InvalidArgumentError

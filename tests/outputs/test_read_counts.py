@@ -17,12 +17,12 @@ from rich.console import Console
 from tests.support.forked import PYTHON
 
 from zoofleet import FrameResults, Result, read_counts
-from zoofleet._cli.counts import Totals
 from zoofleet._outputs.base import Layout
 from zoofleet._outputs.delta.data_files import table_batches
 from zoofleet._outputs.json_lines import JsonLines
 from zoofleet._outputs.parquet import Parquet
 from zoofleet._outputs.records import frame_record, frame_rows
+from zoofleet._terminal.counts import Totals
 from zoofleet._tracking import stored_counts
 from zoofleet._tracking.periods import Calendar, RecordingCounts, interval_of
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError
@@ -192,7 +192,7 @@ def test_the_command_needs_no_cluster_and_shows_cameras(tmp_path):
 
 
 def test_the_totals_of_a_job_keep_cameras_apart(capsys, monkeypatch):
-    monkeypatch.setattr("zoofleet._cli.counts.stdout", Console)
+    monkeypatch.setattr("zoofleet._terminal.counts.stdout", Console)
     totals = Totals()
     for frame in footage("door") + footage("yard"):
         totals.add(frame)

@@ -11,10 +11,10 @@ from typing import Annotated, Final
 
 import typer
 
-from zoofleet._cli.console import fail
 from zoofleet._cli.help import Root
 from zoofleet._launcher import importing, skip_final_collection
 from zoofleet._media.image.quiet import quiet_pillow
+from zoofleet._terminal.console import fail
 from zoofleet._wire.proxies import bypass_for_loopback
 from zoofleet._wire.tracing import start_tracing
 from zoofleet.errors import ZoofleetError

@@ -15,12 +15,12 @@ import typer
 
 from zoofleet._bench.modes import Arrivals, Mode
 from zoofleet._cli.connection import unreachable, use_existing
-from zoofleet._cli.console import escape, printable, stderr, stdout, table
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import Address, complete_model, local_path, warn_unused
 from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._portable import WINDOWS
+from zoofleet._terminal.console import escape, printable, stderr, stdout, table
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS
 from zoofleet.errors import UnavailableError

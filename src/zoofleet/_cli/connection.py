@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
-from zoofleet._cli.console import stderr
+from zoofleet._terminal.console import stderr
 from zoofleet.errors import FailedPreconditionError, UnavailableError, ZoofleetError
 
 if TYPE_CHECKING:

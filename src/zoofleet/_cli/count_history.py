@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
-from zoofleet._cli.console import counted, escape, stderr, stdout, table
 from zoofleet._cli.listing import print_json
+from zoofleet._terminal.console import counted, escape, stderr, stdout, table
 from zoofleet._wire.units import parse_duration
 
 if TYPE_CHECKING:

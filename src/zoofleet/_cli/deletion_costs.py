@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import escape, stdout
 from zoofleet._cli.options import Address
+from zoofleet._terminal.console import escape, stdout
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import FailedPreconditionError, NotFoundError, UnavailableError
 

@@ -14,10 +14,10 @@ from urllib.parse import quote
 import typer
 
 from zoofleet import Client, Output
-from zoofleet._cli.console import escape, stderr
 from zoofleet._cli.inputs import Selection
 from zoofleet._cli.reports import wait_for_output
 from zoofleet._media.sources import unreadable
+from zoofleet._terminal.console import escape, stderr
 from zoofleet._wire.sources import folder_uri
 from zoofleet.errors import AlreadyExistsError, JobNotFoundError
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import typer
 
 from zoofleet._cli.connection import reach
-from zoofleet._cli.console import escape, stderr, warn
+from zoofleet._terminal.console import escape, stderr, warn
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import PermissionDeniedError, UnimplementedError, ZoofleetError
 

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from zoofleet._cli.connection import connect, is_temporary, reach, start_early
-from zoofleet._cli.console import Bar, escape, printable, progress, stderr, stdout, table
 from zoofleet._cli.devices import reporting_devices
 from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._cli.weights import resolved
+from zoofleet._terminal.console import Bar, escape, printable, progress, stderr, stdout, table
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS
 

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zoofleet._cli.console import escape, fail, table
+from zoofleet._terminal.console import escape, fail, table
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 
 if TYPE_CHECKING:

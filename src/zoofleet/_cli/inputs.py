@@ -17,8 +17,6 @@ from typing import Final
 import typer
 
 from zoofleet import ClassifyClip, EstimateFlow, Item, Task
-from zoofleet._cli.console import counted
-from zoofleet._cli.options import is_uri
 from zoofleet._cli.results.video_jobs import names_videos
 from zoofleet._client.items import item_ids
 from zoofleet._client.skip_done import Skipper
@@ -27,6 +25,8 @@ from zoofleet._media.discovery import FileKind, discover
 from zoofleet._media.sources import unreadable
 from zoofleet._outputs.updates.identity import needs_by_source
 from zoofleet._portable import file_uri
+from zoofleet._terminal.console import counted
+from zoofleet._wire.locations import is_uri
 
 _LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
 

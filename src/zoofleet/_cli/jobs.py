@@ -13,7 +13,12 @@ from typing import Annotated, Literal
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import (
+from zoofleet._cli.durations import duration_option
+from zoofleet._cli.listing import AsJson, print_json, print_list
+from zoofleet._cli.options import Address, JobName, deadline_at, local_path, resolve_job
+from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
+from zoofleet._cli.signals import interrupted_by_signals
+from zoofleet._terminal.console import (
     Bar,
     counted,
     escape,
@@ -24,11 +29,6 @@ from zoofleet._cli.console import (
     stdout,
     warn,
 )
-from zoofleet._cli.durations import duration_option
-from zoofleet._cli.listing import AsJson, print_json, print_list
-from zoofleet._cli.options import Address, JobName, deadline_at, local_path, resolve_job
-from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
-from zoofleet._cli.signals import interrupted_by_signals
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
 app = typer.Typer(no_args_is_help=True, help="List, watch, collect, pause, change, cancel and delete jobs.")

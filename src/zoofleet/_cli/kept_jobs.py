@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from zoofleet import Client, Job
-from zoofleet._cli.console import counted, notice, warn
 from zoofleet._cli.reports import print_failures
 from zoofleet._cli.resuming import may_exist, pinned_weights
 from zoofleet._cli.submission import Submission
 from zoofleet._client.outputs import video_outcomes
+from zoofleet._terminal.console import counted, notice, warn
 
 _POLL_SECONDS: Final = 0.1
 

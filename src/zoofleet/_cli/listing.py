@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 
 import typer
 
-from zoofleet._cli.console import stderr, stdout
+from zoofleet._terminal.console import stderr, stdout
 from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:

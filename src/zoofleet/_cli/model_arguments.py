@@ -11,9 +11,9 @@ from typing import Any, Final
 import typer
 
 from zoofleet._cli.connection import connect_early
-from zoofleet._cli.console import escape, stderr
-from zoofleet._cli.options import is_uri
-from zoofleet._cli.transfers import Stages, download_bars
+from zoofleet._terminal.console import escape, stderr
+from zoofleet._terminal.transfers import Stages, download_bars
+from zoofleet._wire.locations import is_uri
 from zoofleet.errors import ZoofleetError
 
 _FILE: Final = re.compile(r"[^@]*\.(onnx|pt|pth|ckpt|bin|safetensors)|[^@]*[/\\].*", re.IGNORECASE)

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 import typer
 
 from zoofleet._cli.connection import connect, reach, use_existing
-from zoofleet._cli.console import escape, fail, gib, stdout, table
 from zoofleet._cli.listing import AsJson, fields_of, print_json, print_list
 from zoofleet._cli.model_arguments import model_name
 from zoofleet._cli.options import Address, complete_model, local_path
-from zoofleet._cli.transfers import download_bars
 from zoofleet._cli.weights import Tenant, add, custom_weights, export, print_weights, quantize, remove
 from zoofleet._kinds import KINDS
+from zoofleet._terminal.console import escape, fail, gib, stdout, table
+from zoofleet._terminal.transfers import download_bars
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 

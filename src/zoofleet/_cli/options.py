@@ -6,21 +6,17 @@ have lines that fit a terminal of 80 columns.
 
 from __future__ import annotations
 
-import os
 import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from enum import Enum
-from glob import has_magic
 from pathlib import Path
-from typing import Annotated, Any, Final, TypeAlias
-from urllib.parse import quote
+from typing import Annotated, Any, TypeAlias
 
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import warn
-from zoofleet._portable import file_uri, slashed
+from zoofleet._terminal.console import warn
 from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.names import job_name
 from zoofleet._wire.units import parse_duration
@@ -133,36 +129,6 @@ def past_time(text: str) -> datetime:
         if text[-1:].isalpha():
             return datetime.now(UTC) - timedelta(seconds=parse_duration(text))
     return deadline_at(text)
-
-
-_SCHEMES: Final = re.compile(r"(file|https?|s3|gs|az|memory):|[a-z][a-z0-9+.-]+://", re.IGNORECASE)
-
-
-def is_uri(text: str) -> bool:
-    """Say whether a user has written a URI, and not a path."""
-    return _SCHEMES.match(text) is not None
-
-
-def to_uri(text: str) -> str:
-    """Return the URI of what a user names by a path on this machine, or by a URI, which stays as it is.
-
-    A folder's URI ends with `/`. Where there is no such file, `*`, `?`, `[` and braces are those of a pattern.
-    """
-    if is_uri(text):
-        return text
-    from zoofleet._media.braces import has_braces, unquote_braces
-
-    text = slashed(text)
-    pattern, has_parts = "", has_braces(text) and not os.path.lexists(text)
-    if not os.path.lexists(text) and has_magic(text):
-        # Only what the user wrote is a pattern, not the folder that it is relative to.
-        split = re.search(r"[^/]*[*?[]", text)
-        start = split.start() if split else len(text)
-        text, pattern = text[:start], text[start:]
-    path = os.path.abspath(os.path.expanduser(text))  # noqa: PTH100, PTH111 - it takes `..` out, which URIs may not have
-    is_folder = pattern or text.endswith("/") or os.path.isdir(path)  # noqa: PTH112 - unlike Path, it takes a zero byte
-    uri = file_uri(path).removesuffix("/") + "/" * bool(is_folder) + quote(os.fsencode(pattern), safe="/*?[]!")
-    return unquote_braces(uri) if has_parts else uri
 
 
 def local_path(path: Any) -> Any:

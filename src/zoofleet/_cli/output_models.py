@@ -15,13 +15,13 @@ import typer
 from zoofleet import Task
 from zoofleet._catalog.file_names import FileName
 from zoofleet._cli.connection import connect, reach
-from zoofleet._cli.console import warn
 from zoofleet._cli.results.destination import Destination
 from zoofleet._client.skip_done import list_local, open_local
 from zoofleet._model_files.identify import neighbor_versions
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 from zoofleet._outputs.updates.model_history import ModelHistory, located, needing_classes
 from zoofleet._outputs.updates.stored_models import models_in_lines, models_in_table
+from zoofleet._terminal.console import warn
 from zoofleet.errors import ZoofleetError
 
 

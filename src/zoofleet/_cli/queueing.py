@@ -10,15 +10,15 @@ from pathlib import Path
 from typing import Final
 
 from zoofleet import Client, Job, Manifest, OutputFormat, Task, Videos, VideoTask
-from zoofleet._cli.console import Bar, progress, stderr, warn
 from zoofleet._cli.inputs import Upload, is_larger, new_manifest_path, write_manifest
-from zoofleet._cli.options import to_uri
 from zoofleet._cli.reports import print_failures, queueing_notice
 from zoofleet._cli.submission import JobOptions, Submission
 from zoofleet._client.items import PendingManifest, item_ids
 from zoofleet._portable import WINDOWS
+from zoofleet._terminal.console import Bar, progress, stderr, warn
 from zoofleet._values.video_names import order_of
 from zoofleet._wire.limits import SEGMENT_ID_BYTES
+from zoofleet._wire.locations import to_uri
 from zoofleet.errors import (
     NotFoundError,
     PermissionDeniedError,

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final, Self
 
 import typer
 
-from zoofleet._cli.console import counted, escape, stderr, stdout, table
 from zoofleet._portable import path_of
+from zoofleet._terminal.console import counted, escape, stderr, stdout, table
 from zoofleet.errors import WeightsUnavailableError, ZoofleetError
 
 if TYPE_CHECKING:

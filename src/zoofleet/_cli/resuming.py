@@ -15,7 +15,6 @@ from pathlib import Path
 
 from zoofleet import Client, Detect, Job, JobState, Videos
 from zoofleet._catalog import ModelName
-from zoofleet._cli.console import counted, notice
 from zoofleet._cli.queueing import Run, reads_local_files
 from zoofleet._cli.results.collect import collect, collect_missing, ended_early
 from zoofleet._cli.results.output import ResultWriter
@@ -25,6 +24,7 @@ from zoofleet._outputs.updates.identity import Entry
 from zoofleet._outputs.updates.merged_results import FolderResults
 from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._portable import path_of
+from zoofleet._terminal.console import counted, notice
 from zoofleet._wire.sources import LocalSources
 from zoofleet.errors import JobNotFoundError, PermissionDeniedError
 

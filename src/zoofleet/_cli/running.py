@@ -10,7 +10,6 @@ import typer
 
 from zoofleet import Client, Job, OutputFormat
 from zoofleet._cli import kept_jobs, resuming
-from zoofleet._cli.console import notice, stderr, stdout
 from zoofleet._cli.delta_output import in_turn
 from zoofleet._cli.queueing import Run, queue_jobs
 from zoofleet._cli.reports import WaitNotices, cancelled_on_interrupt, interruptible, print_failures
@@ -19,6 +18,7 @@ from zoofleet._cli.results.collect import await_output, collect
 from zoofleet._cli.results.output import ResultWriter
 from zoofleet._cli.submission import Submission
 from zoofleet._outputs.updates.unfinished import Unfinished
+from zoofleet._terminal.console import notice, stderr, stdout
 from zoofleet.errors import NotFoundError, PermissionDeniedError
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from zoofleet._cli.console import ago, counted, escape, state, table
-from zoofleet._cli.counts import count_lines
+from zoofleet._terminal.console import ago, counted, escape, state, table
+from zoofleet._terminal.counts import count_lines
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -13,7 +13,6 @@ import typer
 
 from zoofleet._cli import options as shared
 from zoofleet._cli.connection import connect, use_existing
-from zoofleet._cli.console import counted, escape, printable, stderr, stdout
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.event_pictures import Pictures, picture_table
 from zoofleet._cli.listing import AsJson, print_fields, print_json, print_list
@@ -21,6 +20,7 @@ from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import local_path
 from zoofleet._cli.stream_views import describe, record_lines, stream_table
 from zoofleet._cli.tasks import in_videos, takes_task_options, tasks_of
+from zoofleet._terminal.console import counted, escape, printable, stderr, stdout
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 from zoofleet.errors import InvalidArgumentError, UnimplementedError, ZoofleetError

@@ -9,23 +9,16 @@ from typing import Annotated, Any
 import typer
 
 from zoofleet._cli.connection import connect, reach, start_early, temporary_of
-from zoofleet._cli.console import escape, stderr, stdout, warn
 from zoofleet._cli.devices import reporting_devices
 from zoofleet._cli.model_arguments import model_names
-from zoofleet._cli.options import (
-    Address,
-    Format,
-    Models,
-    Pool,
-    deadline_at,
-    to_uri,
-    warn_unused,
-)
+from zoofleet._cli.options import Address, Format, Models, Pool, deadline_at, warn_unused
 from zoofleet._cli.results.video_jobs import recording_of
 from zoofleet._cli.signals import interrupted_by_signals
 from zoofleet._cli.tasks import given_of, in_videos, print_threshold, takes_task_options, tasks_of
 from zoofleet._portable import path_of
+from zoofleet._terminal.console import escape, stderr, stdout, warn
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet._wire.locations import to_uri
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
 import typer
 
-from zoofleet._cli.console import stderr, warn
 from zoofleet._cli.options import complete_model
 from zoofleet._cli.settings import with_options
 from zoofleet._kinds import KINDS
+from zoofleet._terminal.console import stderr, warn
 from zoofleet._wire import task_options
 from zoofleet._wire.task_options import FRAME_RULES, OPTIONS, PRECISION, TASK_OPTIONS, VIDEO_OPTIONS, Option
 from zoofleet.errors import ZoofleetError

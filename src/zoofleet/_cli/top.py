@@ -14,7 +14,10 @@ from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Final
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import (
+from zoofleet._cli.durations import duration_option
+from zoofleet._cli.options import Address
+from zoofleet._cli.workers import with_weight_names
+from zoofleet._terminal.console import (
     counted,
     escape,
     expected_results,
@@ -27,9 +30,6 @@ from zoofleet._cli.console import (
     stdout,
     table,
 )
-from zoofleet._cli.durations import duration_option
-from zoofleet._cli.options import Address
-from zoofleet._cli.workers import with_weight_names
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import UnavailableError
 

@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from zoofleet._cli.connection import connect, reach, start_early
-from zoofleet._cli.console import Bar, escape, progress, stdout, warn
-from zoofleet._cli.counts import Totals
 from zoofleet._cli.devices import reporting_devices
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.model_arguments import model_names
@@ -26,6 +24,8 @@ from zoofleet._cli.options import (
 from zoofleet._cli.results.annotated_video import AnnotatedVideo
 from zoofleet._cli.tasks import in_videos, print_threshold, regions_of, takes_task_options, tasks_of
 from zoofleet._cli.weights import resolved
+from zoofleet._terminal.console import Bar, escape, progress, stdout, warn
+from zoofleet._terminal.counts import Totals
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 from zoofleet.errors import ZoofleetError

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 import typer
 
 from zoofleet._cli.connection import connect, reach
-from zoofleet._cli.console import escape, gib, stderr, stdout
 from zoofleet._cli.model_arguments import is_source, model_name
 from zoofleet._cli.options import Address, given_flags, local_path
-from zoofleet._cli.transfers import Stages, download_bars
 from zoofleet._kinds import KINDS
+from zoofleet._terminal.console import escape, gib, stderr, stdout
+from zoofleet._terminal.transfers import Stages, download_bars
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import UnavailableError, ZoofleetError
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from zoofleet._catalog import ModelName
-from zoofleet._cli.console import escape, stderr
+from zoofleet._terminal.console import escape, stderr
 from zoofleet.errors import FailedPreconditionError, InvalidMediaError
 
 if TYPE_CHECKING:

@@ -18,11 +18,11 @@ from typing import Final
 import orjson
 
 from zoofleet import Classify, ClassifyClip, Client, Detect
-from zoofleet._cli.console import counted, escape, notice, stderr
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.records import frame_rows, record_of
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 from zoofleet._portable import path_of
+from zoofleet._terminal.console import counted, escape, notice, stderr
 from zoofleet.errors import ZoofleetError
 
 _FEW_ITEMS: Final = 10

@@ -9,8 +9,6 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
 from zoofleet._catalog import ModelName
-from zoofleet._cli.console import Bar, counted, escape, expected_results, job_state, progress, stdout
-from zoofleet._cli.counts import Totals
 from zoofleet._cli.reports import (
     JobMonitor,
     WaitNotices,
@@ -25,6 +23,8 @@ from zoofleet._cli.results.video_jobs import AnnotatedVideos
 from zoofleet._client.client import result_batches
 from zoofleet._outputs.json_lines import entries_of
 from zoofleet._portable import WINDOWS
+from zoofleet._terminal.console import Bar, counted, escape, expected_results, job_state, progress, stdout
+from zoofleet._terminal.counts import Totals
 from zoofleet._wire.sources import uri_name
 from zoofleet._wire.status import from_status
 

@@ -11,7 +11,6 @@ from typing import Final
 
 from zoofleet import Client, Detect, Infer, Task
 from zoofleet._catalog import ModelName
-from zoofleet._cli.console import counted, escape, stdout, warn
 from zoofleet._cli.options import Format
 from zoofleet._outputs import csv_copy
 from zoofleet._outputs.base import Layout
@@ -20,6 +19,7 @@ from zoofleet._outputs.json_lines import JsonLines
 from zoofleet._outputs.records import RESERVED_KEYS
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 from zoofleet._outputs.updates.result_file import ResultFile, naming
+from zoofleet._terminal.console import counted, escape, stdout, warn
 from zoofleet._values.columns import Column
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2

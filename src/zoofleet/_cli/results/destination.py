@@ -10,12 +10,13 @@ from typing import Final
 import typer
 
 from zoofleet import Client, Output, OutputFormat, Task
-from zoofleet._cli.console import warn
-from zoofleet._cli.options import Format, is_uri, to_uri, warn_unused
+from zoofleet._cli.options import Format, warn_unused
 from zoofleet._cli.results import copies
 from zoofleet._outputs.delta.log_copy import LOG
 from zoofleet._portable import path_of
+from zoofleet._terminal.console import warn
 from zoofleet._wire.credentials import is_loopback
+from zoofleet._wire.locations import is_uri, to_uri
 from zoofleet.errors import FailedPreconditionError
 
 _FILE_SUFFIXES: Final = {".parquet": "parquet", ".jsonl": "jsonl", ".json": "coco", ".csv": "csv", ".delta": "delta"}

@@ -9,13 +9,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from zoofleet._catalog.file_names import FileName
-from zoofleet._cli.console import counted, notice, stderr
 from zoofleet._cli.results.renderer import Renderer
 from zoofleet._outputs.folder_rows import Lines, Row, located, name_in_record, render_frame
 from zoofleet._outputs.records import attachment_name, harmless_name
 from zoofleet._outputs.updates.identity import without_columns
 from zoofleet._outputs.updates.merged_results import FolderResults
 from zoofleet._portable import path_of
+from zoofleet._terminal.console import counted, notice, stderr
 from zoofleet._values.video import FrameResults
 from zoofleet._wire.sources import LocalSources, file_version
 from zoofleet.v1 import vision_pb2

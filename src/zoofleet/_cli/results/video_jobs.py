@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import typer
 
 from zoofleet._catalog import ModelName
-from zoofleet._cli.options import is_uri
 from zoofleet._cli.tasks import regions_of
+from zoofleet._wire.locations import is_uri
 from zoofleet._wire.time_zones import local_time_zone
 from zoofleet._wire.units import parse_duration
 

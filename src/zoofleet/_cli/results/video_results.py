@@ -12,12 +12,12 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from zoofleet._cli.console import notice
 from zoofleet._kinds import ATTACHMENTS
 from zoofleet._outputs.folder_rows import render_frame
 from zoofleet._outputs.updates.merged_results import FileNames
 from zoofleet._outputs.updates.result_file import ResultFile
 from zoofleet._portable import legal_name
+from zoofleet._terminal.console import notice
 from zoofleet._values.video import FrameResults
 from zoofleet.errors import FailedPreconditionError
 

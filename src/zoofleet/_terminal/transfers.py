@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from zoofleet._cli.console import stderr
+from zoofleet._terminal.console import stderr
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from zoofleet._cli.console import counted, escape, stdout, warn
+from zoofleet._terminal.console import counted, escape, stdout, warn
 
 if TYPE_CHECKING:
     from zoofleet import Counts, FrameResults

@@ -111,7 +111,7 @@ class Bar:
 
 def table(*columns: str) -> Table:
     """Return an empty table. `>name` is a right-aligned column, and `name?` one that a narrow terminal may omit."""
-    from zoofleet._cli.tables import FittedTable
+    from zoofleet._terminal.tables import FittedTable
 
     return FittedTable(*columns)
 

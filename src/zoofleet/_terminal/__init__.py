@@ -1,0 +1,1 @@
+"""Progress bars and messages, for commands and for `zoofleet.submit`."""

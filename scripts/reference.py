@@ -67,7 +67,7 @@ def contract() -> str:
 def error_classes() -> str:
     """Return a table of all classes of errors."""
     rows = ["| Class | gRPC status | Meaning |", "| --- | --- | --- |"]
-    for name in errors.__all__:
+    for name in (each for each in errors.__all__ if each.endswith("Error")):
         cls: type[errors.ZoofleetError] = getattr(errors, name)
         text = (inspect.getdoc(cls) or "").partition("\n\nArgs:")[0].replace("\n", " ")
         rows.append(f"| `{name}` | {code_pb2.Code.Name(cls.code)} | {text} |")

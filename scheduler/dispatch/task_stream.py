@@ -21,6 +21,7 @@ from zoofleet._inputs.retries import is_throttled, retry_after
 from zoofleet._inputs.staged import label_result, short_status
 from zoofleet._serving.faults import fault
 from zoofleet._values.segment_items import mark_last_result
+from zoofleet._values.verdict import errors_of, row_count_of
 from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
@@ -134,13 +135,16 @@ class Chunk:
                 result.error.message,
                 extra={"item": item.item_id},
             )
+        errors = errors_of(result)
         outcome = ReadyResult(
             item.index,
-            failed,
+            bool(errors),
             result.SerializeToString(),
-            short_status(result.error) if failed else b"",
+            short_status(errors[-1]) if errors else b"",
             retry_after(result) if failed else None,
             failed and is_throttled(result),
+            extra_rows=row_count_of(result) - 1,
+            extra_errors=max(len(errors) - 1, 0),
         )
         self.ready.append(outcome)
         self.latest.append((item, outcome))

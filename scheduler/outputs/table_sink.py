@@ -103,7 +103,7 @@ class TableSink(Sink):
         job = self._job
         if not job.spec.output.prune or job.state != jobs_pb2.Job.STATE_SUCCEEDED:
             return None, ""
-        if job.errors and job.errors == job.committed and not done_count(job.skipped_counts):
+        if job.has_only_errors and not done_count(job.skipped_counts):
             return None, "every item has failed, so the input may be wrong"
         try:
             if not job.spec.manifest_uri:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -189,8 +190,11 @@ class Leases(JobControl):
         """
         config = self._config
         fields = [field for result in results for field in (result.index, result.error_field, result.data)]
+        extras = {
+            each.index: (each.extra_rows, each.extra_errors) for each in results if each.extra_rows or each.extra_errors
+        }
         answer = await self._store.run(
-            "commit", *lease.fence, config.max_tenant_bytes, config.max_stored_bytes, *fields
+            "commit", *lease.fence, config.max_tenant_bytes, config.max_stored_bytes, json.dumps(extras), *fields
         )
         if answer == b"GONE":
             self.counts.commits["lease_lost"] += 1

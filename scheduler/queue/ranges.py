@@ -182,6 +182,8 @@ class Ranges(JobControl):
             taken=step.item_count + len(commit.items) + sum(each.item_count for each in step.ranges),
             ran=step.item_count,
             failed=step.error_count,
+            extra_rows=step.video.row_count - step.item_count * tasks if step.HasField("video") else 0,
+            extra_errors=step.video.row_error_count - step.error_count if step.HasField("video") else 0,
             latest=step.latest_error,
             part=json.dumps(commit.part) if commit.part else "",
             blob_bytes=commit.blob_bytes,

@@ -97,6 +97,8 @@ class JobRecord:
         ranges: how far its ranges are; None if it has none.
         unread: the estimated items that `item_count` still lacks.
         anchor: one of its local files, for `manifests/anchors.py`; empty if it has none.
+        extra_rows: its rows minus `committed`. Only segments of videos have more or fewer than one row.
+        extra_errors: its error rows minus `errors`.
         item_bytes: the size of its items and ranges in Redis; 0 in a record that was not read from there.
     """
 
@@ -131,6 +133,8 @@ class JobRecord:
     ranges: RangeState | None = None
     unread: int = 0
     anchor: str = ""
+    extra_rows: int = 0
+    extra_errors: int = 0
     item_bytes: int = field(default=0, compare=False)
 
     @classmethod
@@ -178,6 +182,8 @@ class JobRecord:
             ranges=RangeState.parse(fields),
             unread=number(b"unread") if b"expanding" in fields else 0,
             anchor=fields.get(b"anchor", b"").decode(),
+            extra_rows=number(b"extra_rows"),
+            extra_errors=number(b"extra_errors"),
             item_bytes=number(b"bytes"),
         )
 
@@ -221,6 +227,11 @@ class JobRecord:
         return self.state if self.output.error is None else jobs_pb2.Job.STATE_FAILED
 
     @property
+    def has_only_errors(self) -> bool:
+        """Whether it has rows, and all of them are errors."""
+        return 0 < self.errors + self.extra_errors == self.committed + self.extra_rows
+
+    @property
     def is_completing(self) -> bool:
         """Whether only its output is left, and is being written without an error."""
         return self.outcome != self.state and self.output is not None and self.output.error is None
@@ -258,6 +269,8 @@ class JobRecord:
             result_count=self.results,
             committed_count=self.committed,
             error_count=self.errors,
+            row_count=self.committed + self.extra_rows,
+            row_error_count=self.errors + self.extra_errors,
             error=self.error,
             expanding=self.expanding,
             paused=self.paused,
@@ -457,12 +470,14 @@ class ReadyResult:
 
     Attributes:
         index: the item's place in the job, from 0.
-        failed: whether the result is an error.
+        failed: whether the result is an error, or a segment that contains one.
         data: the serialized `Result`.
         status: the serialized `google.rpc.Status` of an error, for the job's error where it has too many.
         retry_after: the least seconds after which the item may run again, since its error may pass; None where the
             result stands.
         throttled: whether the item's server has asked for that wait.
+        extra_rows: its rows minus 1. Only a segment has more or fewer than one.
+        extra_errors: its error rows after the first.
     """
 
     index: int
@@ -471,6 +486,8 @@ class ReadyResult:
     status: bytes = b""
     retry_after: float | None = None
     throttled: bool = False
+    extra_rows: int = 0
+    extra_errors: int = 0
 
     @property
     def error_field(self) -> bytes:

@@ -8,6 +8,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
     job:{j}             hash    spec (serialized Job), tenant, priority, ttl, state,    at expire_time (by sweep),
                                 items, tasks, results, committed, errors, error         DeleteJob
                                 (serialized Status), bytes, result_bytes, score,
+                                extra_rows and extra_errors (see `count_rows`),
                                 archived (results that lie in the blob store),
                                 create, start, end, expire, request, model:{t},
                                 task:{t}, left:{t} (results of the task to come),

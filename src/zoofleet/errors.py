@@ -36,6 +36,8 @@
     └── KernelLibraryError              libzoofleet_ops does not load
 
 Each class maps to a gRPC status code. Clients receive an error's class and message, but not its stack trace.
+
+Readers issue an `IncompleteWarning` for a job or output that lacks results.
 """
 
 from __future__ import annotations
@@ -52,6 +54,7 @@ __all__ = [
     "DeferredError",
     "DeviceHungError",
     "FailedPreconditionError",
+    "IncompleteWarning",
     "InternalError",
     "InvalidArgumentError",
     "InvalidMediaError",
@@ -290,3 +293,7 @@ class PoisonItemError(InternalError):
 
 class KernelLibraryError(ZoofleetError, ImportError):
     """The library libzoofleet_ops could not be loaded. The message lists the paths tried, and why each failed."""
+
+
+class IncompleteWarning(UserWarning):
+    """A job or output lacks results, because its run ended early or has not finished."""

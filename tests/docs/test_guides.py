@@ -242,7 +242,8 @@ def test_operations(home: tuple[Path, Up]) -> None:  # the last one: it drains t
 
 def test_every_status_of_an_error_is_explained() -> None:
     explained = re.findall(r"^\| ([A-Z_]+) \|", (DOCS / "errors.md").read_text("utf-8"), re.MULTILINE)
-    assert sorted(explained) == sorted({code_pb2.Code.Name(getattr(errors, name).code) for name in errors.__all__})
+    codes = {getattr(errors, name).code for name in errors.__all__ if name.endswith("Error")}
+    assert sorted(explained) == sorted(map(code_pb2.Code.Name, codes))
 
 
 def test_every_public_name_is_in_the_reference() -> None:

@@ -291,6 +291,11 @@ def result_batches(client: Client, name: str, *, follow: bool) -> Iterator[list[
     return _iterate(client._client._read_batches(name, follow=follow))
 
 
+def video_frames(client: Client, name: str, *, follow: bool) -> Iterator[FrameResults]:
+    """Return the frames of `Client.read_video_results`, for callers that report an incomplete job themselves."""
+    return _iterate(client._client._read_frames(name, follow=follow))
+
+
 class VideoAnalysis:
     """An iterator over the results of a video's frames, in frame order, for a plain `for` loop."""
 

@@ -545,6 +545,11 @@ class JobsCalls(Connection):
             FailedPreconditionError: the job has no videos; or it tracks objects, for which SciPy must be installed.
             UnavailableError: the server cannot be reached.
         """
+        async with aclosing(self._read_frames(name, follow=follow)) as frames:
+            async for frame in frames:
+                yield frame
+
+    async def _read_frames(self, name: str, *, follow: bool) -> AsyncGenerator[FrameResults]:
         job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=name))
         if not any(task.HasField("video") for task in job.tasks):
             raise FailedPreconditionError(f"{name} has no videos; read_results returns its results")
@@ -553,7 +558,7 @@ class JobsCalls(Connection):
             async for result in results:
                 for frame in ordered.add(result):
                     yield frame
-        if follow:
+        if follow or Job.from_proto(job).finished:
             for frame in ordered.rest():
                 yield frame
 

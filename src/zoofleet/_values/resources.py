@@ -192,7 +192,7 @@ class Job:
         item_count: number of items.
         result_count: number of results that the job will have: items times tasks.
         committed_count: number of results that are stored, errors among them.
-        error_count: number of results that are errors.
+        error_count: number of results that are errors, including segments with a failed frame or of a damaged video.
         create_time: when the job was created, UTC.
         start_time: when a worker got the first items. None before that.
         end_time: when the job finished. None before that.
@@ -219,6 +219,9 @@ class Job:
         mode: how its items reach the workers. None until the scheduler has chosen, and without a manifest or output.
         mode_reason: why it has that mode.
         estimated_item_count: while `expanding`, an estimate of the final `item_count`; 0 if there is none.
+        row_count: number of rows so far, as readers yield them and outputs store them: one per item and task, or per
+            frame and task. It equals `committed_count` without videos, and for jobs that ran before version 0.7.
+        row_error_count: number of those rows that are errors. A failed segment and a video's damage are one each.
     """
 
     name: str
@@ -254,6 +257,8 @@ class Job:
     mode: JobMode | None = None
     mode_reason: str = ""
     estimated_item_count: int = 0
+    row_count: int = 0
+    row_error_count: int = 0
 
     @property
     def finished(self) -> bool:
@@ -305,6 +310,8 @@ class Job:
             mode=next((mode for mode in JobMode if mode.value == proto.mode), None),
             mode_reason=proto.mode_reason,
             estimated_item_count=proto.estimated_item_count,
+            row_count=proto.row_count if proto.HasField("row_count") else proto.committed_count,
+            row_error_count=proto.row_error_count if proto.HasField("row_error_count") else proto.error_count,
         )
 
 

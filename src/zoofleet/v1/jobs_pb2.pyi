@@ -144,6 +144,8 @@ class Job(message.Message):
     MODE_FIELD_NUMBER: builtins.int
     MODE_REASON_FIELD_NUMBER: builtins.int
     ESTIMATED_ITEM_COUNT_FIELD_NUMBER: builtins.int
+    ROW_COUNT_FIELD_NUMBER: builtins.int
+    ROW_ERROR_COUNT_FIELD_NUMBER: builtins.int
     name: builtins.str
     """Output only. `jobs/{job}`."""
     tenant: builtins.str
@@ -159,7 +161,7 @@ class Job(message.Message):
     committed_count: builtins.int
     """Output only. Results committed, errors among them."""
     error_count: builtins.int
-    """Output only. Results that are errors."""
+    """Output only. Results that are errors, including segments with a failed frame or of a damaged video."""
     max_error_share: builtins.float
     """The share of its results, 0 to 1, that may be errors. With more the job ends as FAILED. No limit if unset."""
     max_item_retries: builtins.int
@@ -190,6 +192,12 @@ class Job(message.Message):
     """Output only. Why the job has this mode."""
     estimated_item_count: builtins.int
     """Output only. While `expanding`, an estimate of the final `item_count`; 0 if there is none."""
+    row_count: builtins.int
+    """Output only. Rows in the committed results: one per item and task, or per frame and task. A failed segment and the
+    damage of a video are one row each. Older schedulers leave it unset; use `committed_count` then.
+    """
+    row_error_count: builtins.int
+    """Output only. Rows that are errors. Older schedulers leave it unset; use `error_count` then."""
     @builtins.property
     def tasks(self) -> containers.RepeatedCompositeFieldContainer[vision_pb2.Task]:
         """1 to 8 tasks, each run on every item."""
@@ -306,19 +314,29 @@ class Job(message.Message):
         mode: Job.Mode.ValueType = ...,
         mode_reason: builtins.str = ...,
         estimated_item_count: builtins.int = ...,
+        row_count: builtins.int | None = ...,
+        row_error_count: builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "expire_time", b"expire_time", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "output", b"output", "start_time", b"start_time", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "_row_count", b"_row_count", "_row_error_count", b"_row_error_count", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "expire_time", b"expire_time", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "output", b"output", "row_count", b"row_count", "row_error_count", b"row_error_count", "start_time", b"start_time", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "columns", b"columns", "committed_count", b"committed_count", "create_time", b"create_time", "damaged_shards", b"damaged_shards", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "estimated_item_count", b"estimated_item_count", "expanding", b"expanding", "expire_time", b"expire_time", "feature_level", b"feature_level", "image_column", b"image_column", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "member_suffix", b"member_suffix", "mode", b"mode", "mode_reason", b"mode_reason", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "_row_count", b"_row_count", "_row_error_count", b"_row_error_count", "columns", b"columns", "committed_count", b"committed_count", "create_time", b"create_time", "damaged_shards", b"damaged_shards", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "estimated_item_count", b"estimated_item_count", "expanding", b"expanding", "expire_time", b"expire_time", "feature_level", b"feature_level", "image_column", b"image_column", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "member_suffix", b"member_suffix", "mode", b"mode", "mode_reason", b"mode_reason", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "row_count", b"row_count", "row_error_count", b"row_error_count", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_error_share: _TypeAlias = typing.Literal["max_error_share"]  # noqa: Y015
     _WhichOneofArgType__max_error_share: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share"]  # noqa: Y015
     _WhichOneofReturnType__max_item_retries: _TypeAlias = typing.Literal["max_item_retries"]  # noqa: Y015
     _WhichOneofArgType__max_item_retries: _TypeAlias = typing.Literal["_max_item_retries", b"_max_item_retries"]  # noqa: Y015
+    _WhichOneofReturnType__row_count: _TypeAlias = typing.Literal["row_count"]  # noqa: Y015
+    _WhichOneofArgType__row_count: _TypeAlias = typing.Literal["_row_count", b"_row_count"]  # noqa: Y015
+    _WhichOneofReturnType__row_error_count: _TypeAlias = typing.Literal["row_error_count"]  # noqa: Y015
+    _WhichOneofArgType__row_error_count: _TypeAlias = typing.Literal["_row_error_count", b"_row_error_count"]  # noqa: Y015
     @typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_error_share) -> _WhichOneofReturnType__max_error_share | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_item_retries) -> _WhichOneofReturnType__max_item_retries | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__row_count) -> _WhichOneofReturnType__row_count | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__row_error_count) -> _WhichOneofReturnType__row_error_count | None: ...
 
 @typing.final
 class Column(message.Message):

@@ -17,6 +17,7 @@ from zoofleet._outputs.registry import FORMATS
 from zoofleet._outputs.updates.identity import DELETED, without_columns
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.recordings import recording_digest
+from zoofleet._values.verdict import errors_of
 from zoofleet._wire.sources import uri_name
 from zoofleet._wire.status import from_status
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLargeError
@@ -78,11 +79,7 @@ class SpanEncoder:
             yield from rows
 
     def _count_errors(self, place: int, result: vision_pb2.Result) -> None:
-        of_frames = (each for frame in result.segment.frames for each in frame.results)
-        errors = [each.error for each in (result, *of_frames) if each.HasField("error")]
-        if result.segment.HasField("error"):
-            errors.append(result.segment.error)
-        if errors:
+        if errors := errors_of(result):
             self._step.error_count += 1
             self._step.video.row_error_count += len(errors)
             self._step.latest_error = short_status(errors[-1])

@@ -163,6 +163,15 @@ local function check_errors(job, latest)
   end
 end
 
+-- Counts the rows of segments, and their error rows, beyond the one per result that `count_results` counts. Whatever else
+-- stores a result, older schedulers included, thus counts it as one row.
+local function count_rows(job, extra_rows, extra_errors)
+  if extra_rows ~= 0 or extra_errors ~= 0 then
+    redis.call('HINCRBY', key('job', job), 'extra_rows', extra_rows)
+    redis.call('HINCRBY', key('job', job), 'extra_errors', extra_errors)
+  end
+end
+
 -- Counts results that were just stored, and ends the job with the last one, unless its manifest goes on, or where too
 -- many are errors. Returns whether the job goes on, and how many results it is to have.
 --

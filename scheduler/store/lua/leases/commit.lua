@@ -4,7 +4,8 @@
 -- ARGV[1..4]  token, job, task, index of the lease's first item
 -- ARGV[5]     most bytes of items and results of a tenant
 -- ARGV[6]     most bytes of items and results over all tenants
--- ARGV[7.. in threes]  item index; serialized status where the result is an error, else ''; serialized result
+-- ARGV[7]     JSON object: by item index, the arguments of `count_rows` for a segment
+-- ARGV[8.. in threes]  item index; serialized status where the result has an error, else ''; serialized result
 --
 -- Returns OK; the fields of the job where it has ended with these results, and has no others; GONE: there is no such lease,
 -- and nothing was committed; TENANT, ALL: committed, and the job goes on, but that limit is exceeded.
@@ -21,12 +22,16 @@ if not tasks then
   return 'GONE'
 end
 local stored, failed, bytes, latest, indices = 0, 0, 0, nil, {}
-for place = 7, #ARGV, 3 do
+local extras = cjson.decode(ARGV[7])
+for place = 8, #ARGV, 3 do
   local index = tonumber(ARGV[place])
   if index >= first and index < first + count then
     local size = record(job, tonumber(tasks), task, index, 'r', ARGV[place + 2])
     if size then
       stored, bytes, indices[#indices + 1] = stored + 1, bytes + size, index
+      if extras[ARGV[place]] then
+        count_rows(job, unpack(extras[ARGV[place]]))
+      end
       if ARGV[place + 1] ~= '' then
         failed, latest = failed + 1, ARGV[place + 1]
       end
@@ -40,7 +45,7 @@ if stored > failed then
   redis.call('DEL', key('faults', lease.worker))
 end
 if redis.call('EXISTS', key('job', job, 'retries')) == 1 then
-  for place = 7, #ARGV, 3 do
+  for place = 8, #ARGV, 3 do
     redis.call('HDEL', key('job', job, 'retries'), task .. ':' .. ARGV[place])
   end
 end

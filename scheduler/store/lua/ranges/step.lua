@@ -15,6 +15,8 @@
 -- @taken         items of the range that the step accounts for
 -- @ran           items that have their results in the step
 -- @failed        those of the results that are errors
+-- @extra_rows    see `count_rows`
+-- @extra_errors
 -- @latest        serialized status of the last error, or ''
 -- @part          what the manifest says of the staged part that has the results, or ''
 -- @blob_bytes    bytes of the results in the blob store
@@ -169,6 +171,7 @@ end
 if count > tonumber(failed) then
   redis.call('DEL', key('faults', lease.worker))
 end
+count_rows(job, tonumber(extra_rows), tonumber(extra_errors))
 if count_results(job, 0, count, failed, bytes, latest ~= '' and latest or nil) then
   -- The ranges of videos queue up behind the others, so that cameras take turns.
   append(job, REST + entry_count, mode == 'videos' and 0 or 1, is_retry == '1')

@@ -100,7 +100,7 @@ def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], l
             ]:
                 others[entries[gone.index(True)].identity, record.get("frame")] = values_in(record, keys)
             if all(gone):
-                stale.update(_own_files(line))
+                stale.update(own_files(line))
                 continue
             line = _without(line, gone)
         elif run.manifest and entries and not entries[0].source and _is_error_of(line, run.manifest):
@@ -150,7 +150,7 @@ def copy_finished(
     """
     section = _Section(file, 0, None)
     incomplete = {
-        each for line, entries in section.lines() if not all(map(exists, _own_files(line))) for each in entries
+        each for line, entries in section.lines() if not all(map(exists, own_files(line))) for each in entries
     }
     count, pictures, videos = 0, 0, set()
     for line, entries in section.lines():
@@ -252,7 +252,7 @@ def _files(line: bytes) -> list[str]:
     return [name.decode(errors="replace") for name in _FILE.findall(text)]
 
 
-def _own_files(line: bytes) -> list[str]:
+def own_files(line: bytes) -> list[str]:
     if not (names := _files(line)):
         return []
     record = _record(line)

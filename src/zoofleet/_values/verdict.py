@@ -1,0 +1,56 @@
+"""What counts as failed or incomplete. Servers, readers and commands all use these definitions."""
+
+from __future__ import annotations
+
+from google.rpc import status_pb2
+
+from zoofleet._values.resources import Job, JobState
+from zoofleet.v1 import vision_pb2
+
+
+def errors_of(result: vision_pb2.Result) -> list[status_pb2.Status]:
+    """Return the errors in a result, one per error row: the item's own, or those of its frames and of a damaged video.
+
+    A result has failed if it has any.
+    """
+    if result.HasField("error"):
+        return [result.error]
+    if not result.HasField("segment"):
+        return []
+    errors = [each.error for frame in result.segment.frames for each in frame.results if each.HasField("error")]
+    return [*errors, result.segment.error] if result.segment.HasField("error") else errors
+
+
+def row_count_of(result: vision_pb2.Result) -> int:
+    """Return the number of rows that readers and outputs make of a result. A segment may have none."""
+    if not result.HasField("segment"):
+        return 1
+    return sum(len(frame.results) for frame in result.segment.frames) + result.segment.HasField("error")
+
+
+def why_incomplete(job: Job) -> str:
+    """Return why a job or its output lacks results, or "" if it has succeeded and its output is whole.
+
+    Failed items do not make a job incomplete: each has its error as a result.
+    """
+    output = job.output
+    if job.state is JobState.CANCELLED:
+        return f"{job.name} was cancelled after {_progress(job)}"
+    if job.state is JobState.FAILED:
+        return f"{job.name} failed after {_progress(job)}" + (f": {job.error}" if job.error else "")
+    if not job.finished:
+        return f"{job.name} is still {'paused' if job.paused else job.state.name.lower()} after {_progress(job)}"
+    # Older schedulers report success before the output has ended.
+    if output is not None and output.end_time is None:
+        return f"the output of {job.name} is still being written"
+    if output is not None and output.error is not None:
+        return f"the output of {job.name} could not be written: {output.error}"
+    return ""
+
+
+def _progress(job: Job) -> str:
+    """Count the successful rows. The total is unknown for frames, and for a manifest that may be partly read."""
+    done = job.row_count - job.row_error_count
+    if job.of_videos or job.manifest_uri:
+        return f"{done} result{'' if done == 1 else 's'}"
+    return f"{done} of {job.result_count} results"

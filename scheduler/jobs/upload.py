@@ -30,6 +30,7 @@ from zoofleet.errors import (
     ItemTooLargeError,
     ResourceExhaustedError,
     UnknownWeightsError,
+    ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.jobs.legacy_digest import LegacyDigest
@@ -41,6 +42,8 @@ from zoofleet.scheduler.manifests.anchors import find_anchor
 from zoofleet.scheduler.manifests.reader import check_manifest
 from zoofleet.scheduler.manifests.selection import check_earlier_outputs, expand_patterns
 from zoofleet.scheduler.outputs.checks import DELTA, check_models, check_output, checked_output
+from zoofleet.scheduler.outputs.folder import Folder
+from zoofleet.scheduler.outputs.table_markers import mark_accepted
 from zoofleet.scheduler.queue.folder_marks import FolderMark
 from zoofleet.scheduler.queue.job_policy import set_terms
 from zoofleet.scheduler.queue.queue import Queue
@@ -137,7 +140,7 @@ class Upload:
         self._offer: Progress | None = None
         self._is_broken = False
         self._staging: asyncio.Task[JobRecord | None] | None = None
-        self._spec_digest = hashlib.sha256(self._spec.SerializeToString(deterministic=True)).hexdigest()
+        self._spec_digest = _digest(self._spec)
         self._items_digest = ""
         self._old_digest: LegacyDigest | None = None
 
@@ -163,7 +166,7 @@ class Upload:
             PermissionDeniedError, NotFoundError, ResourceExhaustedError: the folder cannot be written.
             ZoofleetError: an earlier output cannot be read.
         """
-        if is_short and not self._spec.HasField("output") and not self._spec.skip_done:
+        if is_short and not (self._spec.HasField("output") or self._spec.HasField("deadline") or self._spec.skip_done):
             return None
         check_models(await self.resolved())  # also fails early if the weights do not exist
         # A job that was made before is compared by its digest, and its items are not stored again.
@@ -189,6 +192,8 @@ class Upload:
             found = await self._broken.find(self._request_id) if self._may_resume else None
         elif " " in made:
             found = Progress.parse(made)
+            if found.spec != self._spec_digest and self._spec.HasField("deadline"):
+                await self._ignore_new_deadline()
         else:
             found, self._old_digest = None, LegacyDigest(self._spec, self._ttl)
         if self._may_resume and found is not None and found.spec == self._spec_digest:
@@ -249,6 +254,7 @@ class Upload:
             await self._skipped.store_inventory(self._job_id)
         self._spec.skipped.update(self._skipped.counts)
         mark = await self._mark_folder()
+        marker = await self._mark_table()
         last = self._take_batch()
         job = NewJob(
             self._job_id,
@@ -268,9 +274,10 @@ class Upload:
         try:
             published = await asyncio.shield(self._staging)
         except (AlreadyExistsError, ResourceExhaustedError):  # after other errors, the job may exist
-            if mark is not None:
-                await in_thread(mark.delete)
+            await self._unmark(mark, marker)
             raise
+        if published.job_id != self._job_id:  # the same request has made its job meanwhile
+            await self._unmark(mark, marker)
         self.published = True
         return published
 
@@ -281,6 +288,21 @@ class Upload:
         mark = FolderMark(Storage(self._config.output_prefixes).of(self._spec.tenant), output.uri, self._job_id)
         await in_thread(mark.write)
         return mark
+
+    async def _mark_table(self) -> str:
+        if self._known or self._spec.output.amends or self._spec.output.format != DELTA:
+            return ""
+        return await mark_accepted(self._output_folder(), self._job_id)
+
+    async def _unmark(self, mark: FolderMark | None, table_marker: str) -> None:
+        if mark is not None:
+            await in_thread(mark.delete)
+        if table_marker:
+            with suppress(ZoofleetError):
+                await in_thread(lambda: self._output_folder().delete(table_marker))
+
+    def _output_folder(self) -> Folder:
+        return Folder(Storage(self._config.output_prefixes).of(self._spec.tenant), self._spec.output.uri)
 
     def break_off(self) -> None:
         """Note that the client did not get to the end, for no fault of the job's, and may come back."""
@@ -344,6 +366,15 @@ class Upload:
                 if naming.warning:
                     job.warnings.append(naming.warning)
 
+    async def _ignore_new_deadline(self) -> None:
+        """Compare a repeated request as if it had the first one's deadline, which callers compute from the clock."""
+        first = await self._queue.requested_spec(self._request_id)
+        if first.HasField("deadline"):
+            spec = jobs_pb2.Job()
+            spec.CopyFrom(self._spec)
+            spec.deadline.CopyFrom(first.deadline)
+            self._spec_digest = _digest(spec)
+
     async def _made(self) -> str | None:
         """Return the digest of the job that was made with the request id, or None where there is none."""
         return await self._queue.find_request(self._request_id) if self._request_id else None
@@ -388,6 +419,10 @@ class Upload:
             stage = self._queue.stage(self._job_id, first, tasks, batch, tenant, self._resumable_progress)
             self._staging = asyncio.create_task(stage)
             await asyncio.shield(self._staging)
+
+
+def _digest(spec: jobs_pb2.Job) -> str:
+    return hashlib.sha256(spec.SerializeToString(deterministic=True)).hexdigest()
 
 
 def _checked_folders(field: str, uris: Sequence[str], most: int) -> Sequence[str]:

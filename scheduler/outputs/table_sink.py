@@ -21,6 +21,7 @@ from zoofleet.scheduler.manifests.inventory import named_items
 from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.names import Inventory, inventory_name
 from zoofleet.scheduler.outputs.sink import PARALLEL_MOVES, PERMANENT, PartEntry, Sink, SinkError
+from zoofleet.scheduler.outputs.table_markers import clear_markers, mark_ended_early
 from zoofleet.scheduler.queue.output_state import Ending, OutputRecord, commit_interval
 from zoofleet.scheduler.reading.turns import read_within_budget
 from zoofleet.v1 import jobs_pb2
@@ -55,11 +56,19 @@ class TableSink(Sink):
 
     async def finish(self, entries: Sequence[PartEntry]) -> Ending:
         """Update pass-through values, prune, and make the last commit."""
+        if self._job.state != jobs_pb2.Job.STATE_SUCCEEDED:
+            await self._in_thread(partial(mark_ended_early, self._folder, self._job))
         await self._refill()
         inventory, warning = await self._inventory()
         inputs = Storage(self._config.uri_prefixes).of(self._job.spec.tenant)
         ending = await self._in_thread(lambda: self._table().finish(entries, inventory, inputs))
         return replace(ending, prune_warning=warning or ending.prune_warning)
+
+    async def unmark(self) -> None:
+        """Also tell readers that the table is complete, if the job has succeeded."""
+        if self._job.state == jobs_pb2.Job.STATE_SUCCEEDED and not self._job.spec.output.amends:
+            await self._in_thread(partial(clear_markers, self._folder, self._job))
+        await super().unmark()
 
     def _publish(self, earlier: Sequence[PartEntry], staged: Sequence[PartEntry]) -> list[PartEntry]:
         target = self._table()

@@ -163,6 +163,7 @@ class Ranges(JobControl):
             "damaged": list(step.damaged_shards),
             "averages": dict(commit.averages),
         }
+        rows = step.video.row_count - step.video.tombstone_count
         outcome, *numbers = await self._store.run(
             "step",
             *entries,
@@ -182,7 +183,7 @@ class Ranges(JobControl):
             taken=step.item_count + len(commit.items) + sum(each.item_count for each in step.ranges),
             ran=step.item_count,
             failed=step.error_count,
-            extra_rows=step.video.row_count - step.item_count * tasks if step.HasField("video") else 0,
+            extra_rows=rows - step.item_count * tasks if step.HasField("video") else 0,
             extra_errors=step.video.row_error_count - step.error_count if step.HasField("video") else 0,
             latest=step.latest_error,
             part=json.dumps(commit.part) if commit.part else "",

@@ -69,6 +69,12 @@ class Submission(JobControl):
         if int(items or 0) >= most and (items := await self._store.run("recount", tenant)) >= most:
             raise too_many_items(self._config, tenant, items, 1)
 
+    async def requested_spec(self, request_id: str) -> jobs_pb2.Job:
+        """Return the spec with which a request id made its job, without later updates. Empty if there is none."""
+        job_id = await self._store.call("HGET", keys.request(request_id), "job")
+        spec = job_id and await self._store.call("HGET", keys.job(job_id.decode()), "spec")
+        return jobs_pb2.Job.FromString(spec or b"")
+
     async def find_request(self, request_id: str) -> str | None:
         """Return the digest of the job that was made with this request id, or None where none was."""
         digest = await self._store.call("HGET", keys.request(request_id), "digest")

@@ -8,6 +8,7 @@ from urllib.request import urlopen
 
 import pytest
 from tests.support.forked import PYTHON
+from tests.support.marks import reads_incomplete
 from tests.support.ports import free_port
 from tests.support.range_cluster import CLASSIFIER, RangeCluster
 from tests.support.waiting import block_until
@@ -33,6 +34,7 @@ def fetch(url):
         return response.read().decode()
 
 
+@reads_incomplete
 def test_all_views_count_images_and_report_a_lost_part(cluster, tmp_path):
     metrics, page = (f"127.0.0.1:{free_port()}" for _ in range(2))
     cluster.start_schedulers(1, *MODES[JobMode.RANGES], "--metrics-address", metrics, "--status-address", page)
@@ -62,6 +64,7 @@ def test_all_views_count_images_and_report_a_lost_part(cluster, tmp_path):
         assert metric("zoofleet_scheduler_leased_items_total") == COUNT
 
 
+@reads_incomplete
 def test_a_truncated_part_fails_its_job(cluster, tmp_path):
     cluster.start_schedulers(1, *MODES[JobMode.RANGES])
     with Client(cluster.addresses[0]) as client:

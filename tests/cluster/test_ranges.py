@@ -15,6 +15,7 @@ import pytest
 import redis
 from deltalake import DeltaTable, write_deltalake
 from grpc import insecure_channel
+from tests.support.marks import reads_incomplete
 from tests.support.range_cluster import (
     ALWAYS_FAILS,
     CLASSIFIER,
@@ -244,6 +245,7 @@ def test_the_estimate_is_within_a_factor_of_two_from_zero_workers_to_the_end(clu
             assert client.get_job(name).mode is JobMode.RANGES
 
 
+@reads_incomplete
 def test_pause_cancel_and_a_changed_shard(cluster, tmp_path, redis_server):
     cluster.start_schedulers(1, *RANGES)
     for name in "ab":

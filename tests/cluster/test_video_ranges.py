@@ -15,6 +15,7 @@ from deltalake import DeltaTable
 from tests.support import footage
 from tests.support.footage import LAYOUT, RATE, record, time_of
 from tests.support.forked import PYTHON
+from tests.support.marks import reads_incomplete
 from tests.support.ports import free_port
 from tests.support.range_cluster import CLASSIFIER, CRASHES, DETECTOR, RangeCluster
 from tests.support.relay import Relay
@@ -225,6 +226,7 @@ def test_a_damaged_file_is_an_error_once_and_a_gap_in_its_own_camera(site):
 
 
 @pytest.mark.parametrize("border", [135, 150])
+@reads_incomplete
 def test_time_ranges_add_up_and_keep_other_rows(site, border):
     in_files(site, "door", 6)
     record(site.archive, "door", range(300, 305)).write_bytes(b"still being written")
@@ -281,6 +283,7 @@ def test_recordings_without_camera_names_stay_apart_in_one_table(site):
     assert site.counted() == site.uncut(range(100)) + site.uncut(range(100), 1)
 
 
+@reads_incomplete
 def test_names_that_cannot_be_one_recording_are_refused(site):
     path, _ = in_files(site, "door", 2)
     assert "--layout" in str(site.run(layout="").error) and not site.analyzed
@@ -321,6 +324,7 @@ def test_a_camera_with_more_files_than_a_range(site):
     assert (job.item_count, [row["time"] for row in site.rows()]) == (270, list(map(time_of, range(0, 1350, 100))))
 
 
+@reads_incomplete
 def test_a_cancelled_job_leaves_no_video_that_passes_for_complete(site):
     for camera in ("door", "yard"):
         record(site.archive, camera, range(1000))

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+import warnings
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -26,7 +27,7 @@ from tests.support.waiting import block_until
 from zoofleet import Client, JobState, Task, local_cluster, read_output
 from zoofleet._cli.connection import _listens
 from zoofleet._wire.address import DEFAULT_ADDRESS
-from zoofleet.errors import UnknownModelError, UnknownWeightsError, ZoofleetError
+from zoofleet.errors import IncompleteWarning, UnknownModelError, UnknownWeightsError, ZoofleetError
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -178,7 +179,7 @@ def committed_count():
 
 
 def stored_count():
-    with suppress(ZoofleetError):
+    with suppress(ZoofleetError), warnings.catch_warnings(action="ignore", category=IncompleteWarning):
         return read_output("out").num_rows
     return 0
 

@@ -6,6 +6,7 @@ import json
 from datetime import UTC, date, datetime
 
 import pytest
+from pyarrow import parquet
 from tests.support.s3 import s3
 
 from zoofleet import Detect, Result, errors, read_output
@@ -56,7 +57,7 @@ def test_an_empty_output_has_the_columns(s3, output_format):
     for file in part.files:
         s3.write(f"{uri}/{file.name}", file.data)
     s3.write(f"{uri}/_job.json", b"{}")
-    with pytest.warns(UserWarning, match="incomplete"):
+    with pytest.warns(errors.IncompleteWarning, match="incomplete"):
         read_output(uri)
     s3.write(f"{uri}/manifest.json", with_parts({}, [part.entry]))
     frame = read_output(f"{uri}/", as_pandas=True)
@@ -133,3 +134,16 @@ def test_the_files_of_cameras_in_both_formats(s3):
     for folder in ("", "/gate", "/gate/2027-01-01"):
         found = read_output(f"s3://bucket/in/cameras{folder}", columns=["time", "outage"]).to_pylist()
         assert found == 2 * [{"time": TIME, "outage": None}, {"time": TIME, "outage": outage}]
+
+
+def test_the_marker_of_an_unfinished_run_causes_a_warning(tmp_path):
+    (tmp_path / "results.jsonl").write_text('{"item":"a","model":"m"}\n')
+    (tmp_path / "clip.v2.jsonl").write_text('{"frame":0,"pts":0.0,"results":[{"item":"0","model":"m"}]}\n')
+    parquet.write_table(read_output(tmp_path / "results.jsonl"), tmp_path / "results.parquet")
+    for stem, names in {"results": ["results.jsonl", "results.parquet"], "clip.v2": ["clip.v2.jsonl"]}.items():
+        (marker := tmp_path / f".{stem}.jsonl.unfinished").touch()
+        for name in ("", *names):
+            with pytest.warns(errors.IncompleteWarning, match=f"{stem}.jsonl ended early") as caught:
+                assert read_output(tmp_path / name).num_rows == (1 if name else 2)
+            assert [each.filename for each in caught] == [__file__]
+        marker.unlink()

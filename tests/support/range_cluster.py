@@ -28,6 +28,8 @@ DETECTOR = "ssdlite320_mobilenet_v3_large@random"
 
 CRASHES, FAILS_ONCE, ALWAYS_FAILS = 3, 4, 5
 """The heights of images that kill the worker, and of those that get a transient error."""
+FAILS_IF_BRIGHT = 6
+"""The height of images on which `DETECTOR` fails if it finds something."""
 
 
 def image(width, height=8):
@@ -120,7 +122,7 @@ def _serve(folder, seconds):
 
     from zoofleet import Classification, Detections, Segmentation
     from zoofleet._cli import app
-    from zoofleet.errors import UnavailableError
+    from zoofleet.errors import InvalidArgumentError, UnavailableError
     from zoofleet.worker.runtime.cache import model_cache
     from zoofleet.worker.runtime.runners import task_runners
     from zoofleet.worker.runtime.runners.runner import Prepared
@@ -163,6 +165,8 @@ def _serve(folder, seconds):
 
             (picture,) = images
             areas = ndimage.find_objects(ndimage.label(np.asarray(picture.convert("L")) > 127)[0])
+            if areas and picture.height == FAILS_IF_BRIGHT:
+                raise InvalidArgumentError("too bright")
             boxes = torch.tensor([[x.start, y.start, x.stop, y.stop] for y, x in areas]).reshape(-1, 4)
             return replace(super().prepare([picture], options), inputs=(boxes.float(),))
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zoofleet._catalog import shown_name
+from zoofleet._values.verdict import errors_of
 from zoofleet._wire.status import from_status
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.scheduler.queue.job_reader import JobReader, job_not_found, reach_end
@@ -63,7 +64,7 @@ async def read_errors(jobs: JobReader, tenant: str, job_id: str, after: int) -> 
 
 def _row(data: bytes) -> tuple[str, str, str, str] | None:
     result = vision_pb2.Result.FromString(data)
-    if not result.HasField("error"):
+    if not (errors := errors_of(result)):
         return None
-    error = from_status(result.error)
+    error = from_status(errors[-1])
     return result.item_id, shown_name(result.model, result.model_name), type(error).__name__, str(error)

@@ -10,15 +10,13 @@ from typing import Final
 import pyarrow as pa
 
 from zoofleet._kinds import ATTACHMENTS
+from zoofleet._outputs.delta.job_markers import END
 from zoofleet._outputs.delta.log import DataFile, Snapshot
 from zoofleet._outputs.updates.precedence import is_newer
 from zoofleet._wire.names import job_name
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.outputs.delta.table import Table
 from zoofleet.scheduler.outputs.folder import TABLE_FILES
-
-END: Final = "/end"
-"""Ends the name of a job's last transaction."""
 
 _TRANSACTION: Final = re.compile(r"zoofleet/(jobs/\w+)/")
 

@@ -15,6 +15,7 @@ from pyarrow import compute as pc
 from zoofleet._inputs.reading.guard import WITHIN_BUDGET
 from zoofleet._outputs.base import Layout
 from zoofleet._outputs.delta.data_files import KEY_COLUMNS, key_of, model_part, table_batches
+from zoofleet._outputs.delta.job_markers import END
 from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST, DataFile, Snapshot
 from zoofleet._outputs.parts import in_parallel, with_files
 from zoofleet._outputs.updates.identity import ENTRY_KEYS, Entry, model_name_of
@@ -26,7 +27,7 @@ from zoofleet._wire.names import job_name
 from zoofleet._wire.sources import uri_name
 from zoofleet.scheduler.outputs.amend import Requeued
 from zoofleet.scheduler.outputs.delta.columns import Carried, Refill
-from zoofleet.scheduler.outputs.delta.history import END, collect_attachments, ended_jobs, newer_jobs
+from zoofleet.scheduler.outputs.delta.history import collect_attachments, ended_jobs, newer_jobs
 from zoofleet.scheduler.outputs.delta.overlap import FingerprintSet, OverlapIndex
 from zoofleet.scheduler.outputs.delta.prune import Pruner
 from zoofleet.scheduler.outputs.delta.rows import (

@@ -150,7 +150,8 @@ class Jobs(_TaskSender):
         items = [Item(_media(self._of(first + k)), str(k)) for k in range(self._item_count)]
         job = await self._client.create_job(items, [self._task])
         try:
-            return [result async for result in self._client.read_results(job.name)]
+            # Items that did not run have errors, so the measurement needs no call for the job's state.
+            return [Result.from_proto(result) async for result in self._client._read(job.name, follow=True)]
         finally:
             with suppress(ZoofleetError):  # the job has finished, unless this task was cancelled
                 await self._client.cancel_job(job.name)

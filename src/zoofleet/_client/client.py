@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from zoofleet._client.async_client import AsyncClient
+from zoofleet._client.incomplete import relayed_warnings
 from zoofleet._client.video_analysis import AsyncVideoAnalysis
 from zoofleet._portable import WINDOWS
 from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary
@@ -34,6 +35,7 @@ class _LoopThread:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop = asyncio.Event()
 
+    @relayed_warnings()
     def run(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         """Run a coroutine to its end, and return or raise what it does. An interrupt cancels the coroutine.
 

@@ -6,7 +6,7 @@ import asyncio
 import os
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator, Sequence, Sized
-from contextlib import aclosing, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from functools import cache
 from typing import Any, Final, Literal
@@ -16,6 +16,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from zoofleet._catalog import is_pinned
 from zoofleet._client.connection import Connection, responses, taken
 from zoofleet._client.folders import folder_items
+from zoofleet._client.incomplete import warn_incomplete
 from zoofleet._client.items import ItemReader, ItemSource, Manifest, PendingManifest, add_manifest_options, taken_from
 from zoofleet._client.resumption import OtherItemsError, Resumption
 from zoofleet._client.retry import Backoff
@@ -26,10 +27,11 @@ from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._tracking.periods import Calendar, RecordingCounts, interval_of
 from zoofleet._values.count_history import CountHistory
 from zoofleet._values.recordings import check_recording
-from zoofleet._values.resources import Job, Output, UploadLimits
+from zoofleet._values.resources import Job, JobState, Output, UploadLimits
 from zoofleet._values.results import Result
 from zoofleet._values.segment_items import CUTTING_LEVEL, mark_sampling
 from zoofleet._values.tasks import Task
+from zoofleet._values.verdict import why_incomplete
 from zoofleet._values.video import FrameResults, VideoTask
 from zoofleet._wire import time_zones
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
@@ -42,6 +44,7 @@ from zoofleet.errors import (
     DeadlineExceededError,
     FailedPreconditionError,
     InvalidArgumentError,
+    JobNotFoundError,
     UnavailableError,
     UnimplementedError,
     ZoofleetError,
@@ -53,6 +56,8 @@ _FEW_ITEMS: Final = 8
 
 _OUTPUT_PAUSE: Final = 0.5
 """Seconds between two questions whether an output is complete."""
+
+_ENDED_EARLY: Final = (JobState.CANCELLED, JobState.FAILED)
 
 _NO_SKIP_DONE: Final = "the scheduler does not support skip_done; upgrade it"
 
@@ -108,7 +113,8 @@ class JobsCalls(Connection):
             max_item_retries: maximum retries per item after a transient error, such as a server that does not
                 answer, 0 to 100. None for the server's default.
             request_id: a UUID. A second call with the same one returns the job of the first call, or resumes its
-                upload if that was interrupted. None for a new one.
+                upload if that was interrupted. The job keeps its first deadline. If it was cancelled or has failed,
+                this issues an `IncompleteWarning`. None for a new one.
             output: the folder that the scheduler writes the results to, and how, as well as keeping them for
                 `read_results`. `wait_output` waits for it. None to write nothing.
             pool: the worker pool that runs the job, which waits while the pool has no workers. Empty for any worker.
@@ -218,6 +224,8 @@ class JobsCalls(Connection):
         if of_videos and not queued.of_videos:
             await self.cancel_job(queued.name)
             raise UnimplementedError("the scheduler does not support video jobs; upgrade it")
+        if request_id and queued.state in _ENDED_EARLY:
+            warn_incomplete(f"{why_incomplete(queued)}; to run it again, use another request_id")
         return queued
 
     async def _resolved(self, spec: jobs_pb2.JobSpec) -> Sequence[vision_pb2.Task]:
@@ -464,7 +472,7 @@ class JobsCalls(Connection):
                 await backoff.pause(error)
 
     async def wait_job(self, name: str, *, timeout: float | None = None) -> Job:
-        """Wait until a job has finished, and return it.
+        """Wait until a job has finished, and return it. Issues an `IncompleteWarning` if it ended early.
 
         Args:
             name: the job's name, `jobs/{job}`.
@@ -475,6 +483,12 @@ class JobsCalls(Connection):
             JobNotFoundError: there is no such job, it has expired, or it was deleted in the meantime.
             UnavailableError: the server cannot be reached.
         """
+        job = await self._wait_job(name, timeout)
+        if job.state in _ENDED_EARLY:
+            warn_incomplete(why_incomplete(job))
+        return job
+
+    async def _wait_job(self, name: str, timeout: float | None = None) -> Job:
         try:
             async with asyncio.timeout(timeout), aclosing(self.watch_job(name)) as states:
                 async for job in states:
@@ -490,7 +504,8 @@ class JobsCalls(Connection):
         """Wait until a job has finished and its output is written or abandoned, and return the job.
 
         `Job.output.error` says why an output was abandoned; it is None if all results are written. A job without an
-        output is returned once it has finished.
+        output is returned once it has finished. Issues an `IncompleteWarning` if the job ended early or its output was
+        abandoned.
 
         Args:
             name: the job's name, `jobs/{job}`.
@@ -503,10 +518,12 @@ class JobsCalls(Connection):
         """
         try:
             async with asyncio.timeout(timeout):
-                job = await self.wait_job(name)
+                job = await self._wait_job(name)
                 while job.output is not None and job.output.end_time is None:
                     await asyncio.sleep(_OUTPUT_PAUSE)
                     job = await self.get_job(name)
+                if reason := why_incomplete(job):
+                    warn_incomplete(reason)
                 return job
         except TimeoutError as error:
             if isinstance(error, ZoofleetError):
@@ -515,6 +532,8 @@ class JobsCalls(Connection):
 
     async def read_results(self, name: str, *, follow: bool = True) -> AsyncGenerator[Result]:
         """Yield the results of a job, each once, in the order in which they were committed.
+
+        An `IncompleteWarning` follows the last result if the job ended early, or has not finished without `follow`.
 
         Args:
             name: the job's name, `jobs/{job}`.
@@ -525,7 +544,7 @@ class JobsCalls(Connection):
             FailedPreconditionError: the job has videos: `read_video_results` gives the results of their frames.
             UnavailableError: the server cannot be reached.
         """
-        async with aclosing(self._read(name, follow=follow)) as results:
+        async with self._checking(name, follow=follow), aclosing(self._read(name, follow=follow)) as results:
             async for result in results:
                 yield Result.from_proto(result)
 
@@ -535,6 +554,7 @@ class JobsCalls(Connection):
         They equal those of `analyze_video`, with one task's result in each. Videos and models are interleaved in order
         of completion; `FrameResults.video` says which video it is. If a segment has failed, one of them carries its
         error in place of all its frames; if a video is damaged, one more comes after its last frame and says so.
+        This warns about an incomplete job as `read_results` does.
 
         Args:
             name: the job's name, `jobs/{job}`.
@@ -545,7 +565,7 @@ class JobsCalls(Connection):
             FailedPreconditionError: the job has no videos; or it tracks objects, for which SciPy must be installed.
             UnavailableError: the server cannot be reached.
         """
-        async with aclosing(self._read_frames(name, follow=follow)) as frames:
+        async with self._checking(name, follow=follow), aclosing(self._read_frames(name, follow=follow)) as frames:
             async for frame in frames:
                 yield frame
 
@@ -567,6 +587,8 @@ class JobsCalls(Connection):
     ) -> CountHistory:
         """Wait for a video job to finish, and return the counts of its lines and zones over time.
 
+        Issues an `IncompleteWarning` if the job ended early.
+
         Args:
             name: the job's name, `jobs/{job}`. Its tasks need a `VideoTask.recording`.
             per: the length of periods.
@@ -584,6 +606,21 @@ class JobsCalls(Connection):
             async for frame in frames:
                 counts.add(frame)
         return counts.history()
+
+    @asynccontextmanager
+    async def _checking(self, name: str, *, follow: bool) -> AsyncIterator[None]:
+        """Warn after a block that has read a job's results to their end, if they are incomplete."""
+        # A job that finishes during the block may have results that it did not read.
+        reason = "" if follow else why_incomplete(await self.get_job(name))
+        yield
+        if follow:
+            try:
+                job = await self.get_job(name)
+                reason = why_incomplete(job) if job.state in _ENDED_EARLY else ""  # else at most its output is left
+            except (JobNotFoundError, UnavailableError) as error:
+                reason = f"cannot check whether the results of {name} are complete: {error}"
+        if reason:
+            warn_incomplete(reason)
 
     async def _read(self, name: str, *, follow: bool) -> AsyncGenerator[vision_pb2.Result]:
         async with aclosing(self._read_batches(name, follow=follow)) as batches:

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar, overload
 
+from zoofleet._client.incomplete import collected_warnings, warn_incomplete
 from zoofleet._outputs.delta.log_copy import Lister, Opener
 from zoofleet._portable import path_of, slashed
 from zoofleet._tracking.periods import Calendar, interval_of
@@ -38,7 +39,8 @@ def read_output(
     """Read an output into memory, with one row per item and model, or per frame and model.
 
     Every format gives the columns of a Parquet output, followed by any others that it has. An output without results
-    gives a table without rows. If a job is still writing its folder, this warns and reads the parts so far.
+    gives a table without rows. If the run that writes the output ended early or has not finished, this issues an
+    `IncompleteWarning` and returns the rows so far.
 
     Args:
         uri: the path or URI (`file:`, `s3:`, `gs:`, `az:`) of a job's output in any format, a command's `--out` folder,
@@ -69,7 +71,8 @@ def read_counts(
     """Return the counts of the lines and zones in an output of video jobs over time, for each camera.
 
     The output need not fit into memory. A line or zone is listed once it has had an event. This warns about footage
-    that failed or has no clock time, and about videos of the same time that it cannot tell apart.
+    that failed or has no clock time, and about videos of the same time that it cannot tell apart. It issues an
+    `IncompleteWarning` as `read_output` does.
 
     Args:
         uri: the output, as for `read_output`.
@@ -102,7 +105,8 @@ def video_outcomes(uri: str, jobs: Collection[str]) -> list[dict[str, Any]]:
     def read(reader: OutputReader, name: str) -> list[dict[str, Any]]:
         return [row for rows in reader.scan(name) for row in rows.filter(is_wanted).to_pylist()]
 
-    return _read(uri, ("video", "source", "error", "_job"), read)
+    with collected_warnings():  # the caller has the jobs
+        return _read(uri, ("video", "source", "error", "_job"), read)
 
 
 def _read(uri: str | os.PathLike[str], columns: Sequence[str] | None, read: Callable[[OutputReader, str], _T]) -> _T:
@@ -113,14 +117,17 @@ def _read(uri: str | os.PathLike[str], columns: Sequence[str] | None, read: Call
     files, location = _in_bucket if "://" in location else _on_disk, location.rstrip("/") or "/"
     try:
         try:
-            return read(OutputReader(*files(location), columns), "")
+            found = read(reader := OutputReader(*files(location), columns), "")
         except NotFoundError:
             folder, name = os.path.split(location)
             if not name.endswith((".jsonl", ".parquet")):
                 raise
-            return read(OutputReader(*files(folder), columns), name)
+            found = read(reader := OutputReader(*files(folder), columns), name)
     except (NotFoundError, InvalidArgumentError, FailedPreconditionError, PermissionDeniedError) as error:
         raise type(error)(f"cannot read the output {os.fspath(uri)!r}: {error}") from None
+    for reason in sorted(reader.incomplete):
+        warn_incomplete(f"the output {os.fspath(uri)!r} is incomplete: {reason}")
+    return found
 
 
 def _to_pandas(table: pa.Table) -> pd.DataFrame:

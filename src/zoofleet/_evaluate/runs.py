@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 
 import zoofleet
 from zoofleet._client.client import Client
+from zoofleet._client.incomplete import collected_warnings
 from zoofleet._evaluate.datasets import Dataset
 from zoofleet._evaluate.evaluation import Evaluation, Failure
 from zoofleet._evaluate.metrics import Metric
@@ -136,6 +137,7 @@ class _Run:
                 return None
             raise
 
+    @collected_warnings()  # each item that a job did not run is reported as a failure
     def _measure(self, job: Job, portion: Portion) -> None:
         waiting = {s.item_id: s for s in portion.samples if s.item_id not in portion.unreadable}
         for result in self._client.read_results(job.name, follow=True):

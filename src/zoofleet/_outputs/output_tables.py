@@ -6,10 +6,9 @@ import base64
 import io
 import json
 import re
-import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import date, datetime
 from itertools import islice
 from typing import Any, Final
@@ -18,7 +17,8 @@ import pyarrow as pa
 from pyarrow import parquet as pq
 
 from zoofleet._outputs.base import Layout, Record
-from zoofleet._outputs.delta.log import has_table, read_snapshot
+from zoofleet._outputs.delta.job_markers import list_markers, why_table_incomplete
+from zoofleet._outputs.delta.log import Snapshot, has_table, read_snapshot
 from zoofleet._outputs.delta.log_copy import Lister, Opener
 from zoofleet._outputs.json_blocks import read_blocks
 from zoofleet._outputs.json_lines import JsonLines, decode_lines, read_lines, with_times
@@ -27,7 +27,7 @@ from zoofleet._outputs.records import TYPES_KEY, hints_in
 from zoofleet._outputs.registry import format_of
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE, VIDEOS_FOLDER, Parts, exists, job_parts
 from zoofleet._values.columns import Column, json_value
-from zoofleet.errors import InvalidArgumentError, NotFoundError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError, ZoofleetError
 
 _BATCH: Final = 256
 _CAMERA_FILE: Final = re.compile(r"(?:.*/)?\d{6}-\w+-\d{12}\.(?:jsonl|parquet)")
@@ -48,12 +48,16 @@ class OutputReader:
         opener: opens its files.
         lister: lists them.
         columns: the columns to read; None for all.
+
+    Attributes:
+        incomplete: why the results that were read are incomplete, with one reason per job or run.
     """
 
     def __init__(self, opener: Opener, lister: Lister, columns: Sequence[str] | None) -> None:
         self._open = opener
         self._list = lister
         self._columns = columns
+        self.incomplete: set[str] = set()
         self._text_types: dict[str, set[str]] = defaultdict(set)  # by column, what its texts in JSON stand for
 
     def folder(self) -> pa.Table:
@@ -64,14 +68,15 @@ class OutputReader:
 
     def file(self, name: str) -> pa.Table:
         """Return the results in one JSON Lines or Parquet file."""
-        return self._joined(list(self._file(name)))
+        return self._joined(list(self.scan(name)))
 
     def scan(self, name: str = "") -> Iterator[pa.Table]:
         """Yield the results in a file, or else in the folder, as tables of bounded size. They may lack columns."""
         if name:
+            self._check_run(name)
             yield from self._file(name)
         elif has_table(self._open, self._list):
-            with read_snapshot(self._open, self._list) as snapshot:
+            with self._snapshot() as snapshot:
                 for batch in snapshot.scan(self._wanted(_empty(snapshot.schema)).column_names):
                     yield pa.Table.from_batches([batch])
         else:
@@ -137,14 +142,38 @@ class OutputReader:
             line = file.readline(1024)
         return not line or re.match(rb'\{"frame": ?\d+, ?"pts":', line) is not None
 
-    def _delta(self) -> pa.Table:
+    @contextmanager
+    def _snapshot(self) -> Iterator[Snapshot]:
+        markers = list_markers(self._list)  # first, because a job that finishes meanwhile deletes its marker
         with read_snapshot(self._open, self._list) as snapshot:
+            if reason := why_table_incomplete(markers, snapshot.transactions):
+                self.incomplete.add(reason)
+            yield snapshot
+
+    def _check_run(self, name: str) -> None:
+        """Look for the marker of an unfinished run beside a JSON Lines file, or beside its Parquet copy."""
+        lines = f"{name.rpartition('.')[0]}.jsonl"
+        with suppress(PermissionDeniedError, InvalidArgumentError):  # such as a name that is too long for a marker
+            if exists(self._open, f".{lines}.unfinished"):
+                self.incomplete.add(f"the run that writes {lines} ended early or is still running")
+
+    def _check_queued(self, folder: str) -> None:
+        """Look for the hidden file of a job that has written no part yet."""
+        with suppress(NotFoundError, PermissionDeniedError):
+            if any(self._list(f"{folder}.zoofleet-{'?' * 32}")):
+                self.incomplete.add(f"its job has not written {folder}manifest.json yet")
+
+    def _delta(self) -> pa.Table:
+        with self._snapshot() as snapshot:
             names = self._checked(snapshot.schema.names)
             return pa.Table.from_batches(snapshot.scan(self._columns), pa.schema(map(snapshot.schema.field, names)))
 
     def _files(self) -> Iterator[pa.Table]:
         """Yield the results in a folder that is no Delta table."""
-        jobs = {folder: parts for folder in ("", f"{VIDEOS_FOLDER}/") if (parts := job_parts(self._open, folder))}
+        folders = ("", f"{VIDEOS_FOLDER}/")
+        jobs = {folder: parts for folder in folders if (parts := job_parts(self._open, folder))}
+        for folder in folders - jobs.keys() if jobs else ():
+            self._check_queued(folder)
         for folder, parts in jobs.items():
             yield from self._job(folder, parts)
         names = [
@@ -152,6 +181,8 @@ class OutputReader:
             for name in ([RESULTS_FILE] if jobs else self._list("*.jsonl"))
             if exists(self._open, name) and (name == RESULTS_FILE or self._has_frames(name))
         ]
+        for name in names:
+            self._check_run(name)
         if not jobs and not names:
             names = [name for glob in _CAMERA_GLOBS for name in self._list(glob) if _CAMERA_FILE.fullmatch(name)]
         if not jobs and not names:
@@ -160,8 +191,8 @@ class OutputReader:
             yield from self._file(name)
 
     def _job(self, folder: str, parts: Parts) -> Iterator[pa.Table]:
-        if not parts.is_complete:
-            warnings.warn("the output is incomplete: its job has not written manifest.json yet", stacklevel=7)
+        if parts.why_incomplete:
+            self.incomplete.add(parts.why_incomplete)
         yield self._wanted(schema_of(Layout()).empty_table())
         for name in parts.counts:
             count = 0

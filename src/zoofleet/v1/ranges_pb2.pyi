@@ -583,6 +583,7 @@ class VideoStep(message.Message):
     RETRY_FIELD_NUMBER: builtins.int
     ROW_COUNT_FIELD_NUMBER: builtins.int
     ROW_ERROR_COUNT_FIELD_NUMBER: builtins.int
+    TOMBSTONE_COUNT_FIELD_NUMBER: builtins.int
     handover: builtins.bytes
     """The range's handover. Unset if it has passed its `handover_name` on to a new range."""
     analyzed: builtins.bytes
@@ -591,6 +592,8 @@ class VideoStep(message.Message):
     """The rows of the part."""
     row_error_count: builtins.int
     """Those of them that are errors."""
+    tombstone_count: builtins.int
+    """Those of them that are not results, but remove a video's earlier rows from a table."""
     @builtins.property
     def retry(self) -> status_pb2.Status:
         """A transient error, after which the range must run again."""
@@ -603,10 +606,11 @@ class VideoStep(message.Message):
         retry: status_pb2.Status | None = ...,
         row_count: builtins.int = ...,
         row_error_count: builtins.int = ...,
+        tombstone_count: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_handover", b"_handover", "handover", b"handover", "retry", b"retry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_handover", b"_handover", "analyzed", b"analyzed", "handover", b"handover", "retry", b"retry", "row_count", b"row_count", "row_error_count", b"row_error_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_handover", b"_handover", "analyzed", b"analyzed", "handover", b"handover", "retry", b"retry", "row_count", b"row_count", "row_error_count", b"row_error_count", "tombstone_count", b"tombstone_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__handover: _TypeAlias = typing.Literal["handover"]  # noqa: Y015
     _WhichOneofArgType__handover: _TypeAlias = typing.Literal["_handover", b"_handover"]  # noqa: Y015

@@ -5,6 +5,7 @@ import uuid
 
 import pytest
 from deltalake import DeltaTable
+from tests.support.marks import reads_incomplete
 from tests.support.scheduler.queue_steps import MODEL
 from tests.support.scheduler.tables import answers_in, answers_to, run, table_at
 
@@ -66,6 +67,7 @@ def contents(folder):
 
 
 @pytest.mark.parametrize("kind", [OutputFormat.PARQUET, OutputFormat.DELTA])
+@reads_incomplete
 async def test_a_revived_job_adopts_its_complete_output(cluster, tmp_path, kind):
     redis, out = Restorable(cluster, tmp_path), tmp_path / "out"
     name, backup = await redis.paused_job(Output(out.as_uri(), kind))
@@ -81,6 +83,7 @@ async def test_a_revived_job_adopts_its_complete_output(cluster, tmp_path, kind)
 
 
 @pytest.mark.parametrize("kind", [OutputFormat.JSONL, OutputFormat.PARQUET])
+@reads_incomplete
 async def test_a_revived_job_keeps_the_parts_of_an_incomplete_folder(cluster, tmp_path, kind):
     redis, out = Restorable(cluster, tmp_path), tmp_path / "out"
     name, backup = await redis.paused_job(Output(out.as_uri(), kind))
@@ -111,6 +114,7 @@ async def test_a_revived_job_that_never_ended_replaces_no_row_of_a_newer_one(clu
     assert answers_in(out) == answers_to(FILES | newer) and "kept the stored result for 2 " in job.warnings[0]
 
 
+@reads_incomplete
 async def test_only_an_error_about_the_content_of_a_finished_job_replaces_a_success(cluster, tmp_path):
     await cluster.start(output_prefixes=(tmp_path.as_uri(),))
     await cluster.start_worker("a")

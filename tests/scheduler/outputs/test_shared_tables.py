@@ -5,6 +5,7 @@ import json
 import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, Field
+from tests.support.marks import reads_incomplete
 from tests.support.scheduler.delta_tables import checkpoint_v2, delete_by_vectors
 from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
 from tests.support.scheduler.shards import parquet_of
@@ -97,6 +98,7 @@ async def test_a_feature_that_cannot_be_written_is_named_before_any_work(night, 
     assert len(values(tmp_path)) == 4
 
 
+@reads_incomplete
 async def test_a_feature_that_is_enabled_during_a_run_ends_it_at_once(night, cluster, tmp_path):
     await night("list.txt", "0.png\n")
     async with AsyncClient(cluster.address) as client:

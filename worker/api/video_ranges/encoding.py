@@ -105,6 +105,7 @@ class SpanEncoder:
             for place in file.segments[-1].rowless_tasks:
                 task = self._job.tasks[place]
                 names = {"video": file.item.item_id, "model": task.model, "model_name": task.model_name}
+                self._step.video.tombstone_count += 1
                 yield names | {"source": source.name, "by_source": source.by_source}
 
 

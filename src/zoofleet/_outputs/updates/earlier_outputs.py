@@ -43,10 +43,12 @@ class Parts:
     Attributes:
         counts: the number of results in each, by its name. None while the job has not listed them.
         is_complete: whether the job has written `manifest.json`.
+        why_incomplete: why the parts lack results; empty if their job has succeeded.
     """
 
     counts: dict[str, int | None]
     is_complete: bool
+    why_incomplete: str
 
     def check(self, name: str, found: int) -> None:
         """Raise InvalidArgumentError if a part has another number of results than was listed."""
@@ -125,15 +127,19 @@ def job_parts(opener: Opener, folder: str) -> Parts | None:
             return None
         numbered = ((each.part_names(number)[0] for each in FORMATS.values()) for number in count())
         found = (next((name for name in names if exists(opener, folder + name)), "") for names in numbered)
-        return Parts(dict.fromkeys(takewhile(bool, found)), is_complete=False)
+        reason = f"its job has not written {folder}manifest.json yet"
+        return Parts(dict.fromkeys(takewhile(bool, found)), is_complete=False, why_incomplete=reason)
     with file:
         data = file.read(_MAX_MANIFEST_BYTES)
     try:
         manifest = json.loads(data)
         if (version := manifest.get("format_version", 1)) > _FORMAT_VERSION:
             raise FailedPreconditionError(f"it has format version {version}; upgrade Zoofleet")
-        parts = manifest["parts"]
-        return Parts({each["name"].rpartition("/")[2]: int(each["result_count"]) for each in parts}, is_complete=True)
+        counts: dict[str, int | None] = {
+            each["name"].rpartition("/")[2]: int(each["result_count"]) for each in manifest["parts"]
+        }
+        ending = {"CANCELLED": "was cancelled", "FAILED": "failed"}.get(manifest.get("state"), "")
+        return Parts(counts, is_complete=True, why_incomplete=ending and f"{manifest.get('job', 'its job')} {ending}")
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError):
         raise InvalidArgumentError("manifest.json is damaged, or is not that of a job's output") from None
 

@@ -1,0 +1,50 @@
+"""Issues `IncompleteWarning` at the user's line, also for code that runs on the blocking client's event loop."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final
+
+from zoofleet.errors import IncompleteWarning
+
+_collected: Final[ContextVar[list[str] | None]] = ContextVar("incomplete", default=None)
+
+
+def warn_incomplete(message: str) -> None:
+    """Warn at the first caller outside Zoofleet, or add the message to the enclosing `collected_warnings`."""
+    if (messages := _collected.get()) is not None:
+        messages.append(message)
+        return
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("zoofleet", "contextlib"):
+        frame = frame.f_back
+    # `warnings.warn` shows a text once per line, but the same folder may be incomplete again after another run.
+    module = frame.f_globals.get("__name__", "<string>")
+    warnings.warn_explicit(message, IncompleteWarning, frame.f_code.co_filename, frame.f_lineno, module)
+
+
+@contextmanager
+def collected_warnings() -> Iterator[list[str]]:
+    """Collect the block's messages instead of warning. Unlike `warnings.catch_warnings`, this is thread-safe."""
+    messages: list[str] = []
+    token = _collected.set(messages)
+    try:
+        yield messages
+    finally:
+        _collected.reset(token)
+
+
+@contextmanager
+def relayed_warnings() -> Iterator[None]:
+    """Issue in this thread the warnings of the tasks that the block starts, which inherit its context."""
+    messages: list[str] = []
+    try:
+        with collected_warnings() as messages:
+            yield
+    finally:
+        for message in messages:
+            warn_incomplete(message)

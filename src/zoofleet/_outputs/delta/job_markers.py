@@ -1,0 +1,64 @@
+"""Empty files in a table's folder that name the jobs which have not completed it.
+
+The log cannot tell: a job commits nothing before its first part, and a video job nothing before its end. A marker is
+written when a job is accepted, and deleted when that job or a later one succeeds.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from zoofleet._outputs.delta.log_copy import Lister
+from zoofleet._outputs.parts import TABLE_FILES
+from zoofleet._wire.names import job_name
+from zoofleet.errors import NotFoundError, PermissionDeniedError
+
+END: Final = "/end"
+"""Ends the name of a job's last transaction."""
+
+_PREFIX: Final = f"{TABLE_FILES}/unfinished-"
+_REASONS: Final = {"running": "is still running, or was interrupted", "cancelled": "was cancelled", "failed": "failed"}
+_NAME: Final = re.compile(rf"{_PREFIX}(\d+)-(\w+)\.({'|'.join(_REASONS)})")
+
+
+@dataclass(frozen=True, slots=True)
+class JobMarker:
+    """A marker. A job that ends early adds a second one.
+
+    Attributes:
+        time: when the job was accepted, in Unix milliseconds.
+        state: `running`, `cancelled` or `failed`.
+    """
+
+    time: int
+    job_id: str
+    state: str = "running"
+
+    @property
+    def name(self) -> str:
+        """The file's name in the table's folder."""
+        return f"{_PREFIX}{self.time}-{self.job_id}.{self.state}"
+
+
+def list_markers(lister: Lister) -> list[JobMarker]:
+    """Return a table's markers; none if its folder cannot be listed, which reading a table does not require."""
+    try:
+        matches = [_NAME.fullmatch(name) for name in lister(f"{_PREFIX}*")]
+    except (NotFoundError, PermissionDeniedError):
+        return []
+    return [JobMarker(int(match[1]), match[2], match[3]) for match in matches if match]
+
+
+def why_table_incomplete(markers: Sequence[JobMarker], transactions: Collection[str]) -> str:
+    """Return why a table lacks results of its latest job, or "" if that job has completed it."""
+    if not markers:
+        return ""
+    latest = max(markers, key=lambda each: (each.time, each.state != "running"))
+    job = job_name(latest.job_id)
+    # Schedulers of 0.6 finish a job without deleting its marker.
+    if latest.state == "running" and any(job in name and name.endswith(END) for name in transactions):
+        return ""
+    return f"{job} {_REASONS[latest.state]}"

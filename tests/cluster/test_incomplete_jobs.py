@@ -1,0 +1,182 @@
+"""Jobs, outputs and readers agree on what has failed and what is incomplete, on every route."""
+
+import json
+import uuid
+import warnings
+from contextlib import closing, contextmanager
+from datetime import UTC, datetime, timedelta
+
+import numpy as np
+import pytest
+from tests.support import footage
+from tests.support.range_cluster import CLASSIFIER, DETECTOR, FAILS_IF_BRIGHT, RangeCluster, image
+
+from zoofleet import (
+    AsyncClient,
+    Classify,
+    Client,
+    Detect,
+    Item,
+    JobState,
+    Line,
+    Manifest,
+    Output,
+    OutputFormat,
+    Recording,
+    Videos,
+    VideoTask,
+    read_counts,
+    read_output,
+)
+from zoofleet._client.client import result_batches, video_frames
+from zoofleet._local.redis_server import RedisServer
+from zoofleet._values.verdict import why_incomplete
+from zoofleet.errors import AlreadyExistsError, IncompleteWarning
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+CLASSIFY, DETECT = [Classify(CLASSIFIER)], [VideoTask(Detect(DETECTOR))]
+NO_WORKERS = "empty"
+
+
+@pytest.fixture(scope="module")
+def fleet(redis_installed, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("incomplete")
+    with RedisServer(folder / "redis") as server, closing(RangeCluster(server.url, folder)) as fleet:
+        fleet.start_schedulers(1)
+        fleet.start_worker("a")
+        yield fleet
+
+
+@pytest.fixture
+def client(fleet):
+    with Client(fleet.addresses[0]) as client:
+        yield client
+
+
+@pytest.fixture
+def folder(fleet, tmp_path):
+    return fleet.folder / tmp_path.name
+
+
+@contextmanager
+def warns_here(text):
+    with warnings.catch_warnings(record=True, action="default") as caught:
+        yield
+    assert [(each.category, each.filename) for each in caught] == [(IncompleteWarning, __file__)]
+    assert text in str(caught[0].message)
+
+
+def flicker(index, _):
+    return np.full((FAILS_IF_BRIGHT, 16), 255 * (index % 2), np.uint8)
+
+
+@pytest.mark.parametrize("form", [None, OutputFormat.JSONL, OutputFormat.DELTA])
+@pytest.mark.parametrize("is_uploaded", [True, False])
+def test_failed_frames_and_damaged_videos_are_counted(client, folder, is_uploaded, form):
+    footage.write(folder / "in/good.mp4", range(10))
+    footage.write(folder / "in/flicker.mp4", range(16), draw=flicker)
+    cut = footage.write(folder / "in/cut.mkv", range(100))
+    cut.write_bytes(cut.read_bytes()[: cut.stat().st_size // 2])
+
+    def create(out, share):
+        source = Videos(sorted(cut.parent.iterdir())) if is_uploaded else Manifest(f"{cut.parent.as_uri()}/")
+        output = form and Output((folder / out).as_uri(), form)
+        return client.create_job(source, DETECT, output=output, max_error_share=share).name
+
+    job = client.wait_output(create("out", 0.7), timeout=120)
+    failed = [each.error is not None for frame in client.read_video_results(job.name) for each in frame.results]
+    assert (job.committed_count, job.error_count, why_incomplete(job)) == (3, 2, "")
+    assert (job.row_count, job.row_error_count) == (len(failed), sum(failed)) and sum(failed) == 8 + 1
+    if form:
+        errors = read_output(folder / "out")["error"]
+        assert (len(errors), len(errors.drop_null())) == (job.row_count, job.row_error_count)
+    if form is OutputFormat.JSONL:
+        manifest = json.loads((folder / "out/manifest.json").read_bytes())
+        assert (manifest["result_count"], manifest["error_count"]) == (job.row_count, job.row_error_count)
+    with warns_here("2 of 3 results are errors"):
+        assert client.wait_output(create("strict", 0.6), timeout=120).state is JobState.FAILED
+
+
+def test_a_video_without_rows_counts_none(client, folder):
+    for start in (0, 10):
+        footage.record(folder / "in", "door", range(start, start + 10))
+    task = VideoTask(Detect(DETECTOR), frame_step=50, recording=Recording(layout=footage.LAYOUT))
+    output = Output((folder / "out").as_uri(), OutputFormat.DELTA)
+    job = client.wait_output(client.create_job(Manifest(f"{folder.as_uri()}/in/"), [task], output=output).name)
+    assert job.row_count == read_output(output.uri).num_rows == 1
+
+
+@pytest.mark.parametrize("ending", ["was cancelled", "failed"])
+def test_readers_warn_about_a_job_that_ended_early(client, folder, ending):
+    options = {"pool": NO_WORKERS, "request_id": str(uuid.uuid4()), "output": Output(folder.as_uri())}
+    name = client.create_job([image(8), image(9)], CLASSIFY, **options).name
+    with warns_here(f"{name} is still queued"):
+        assert not list(client.read_results(name, follow=False))
+    client.update_job(name, deadline=datetime.now(UTC)) if ending == "failed" else client.cancel_job(name)
+    reason = f"{name} {ending} after 0 of 2 results"
+    for wait in (client.wait_job, client.wait_output):
+        with warns_here(reason):
+            job = wait(name)
+    for follow in (True, False):
+        with warns_here(reason):
+            assert len(list(client.read_results(name, follow=follow))) == job.row_count == job.row_error_count == 2
+    with warns_here("another request_id"):
+        assert client.create_job([image(8), image(9)], CLASSIFY, **options).name == name
+    with warns_here(f"{name} {ending}"):
+        assert read_output(folder).num_rows == 2
+    assert list(result_batches(client, name, follow=True))
+
+
+async def test_the_asynchronous_client_warns_at_its_caller(fleet):
+    async with AsyncClient(fleet.addresses[0]) as client:
+        job = await client.create_job([image(8)], CLASSIFY, pool=NO_WORKERS)
+        await client.cancel_job(job.name)
+        with warns_here("was cancelled"):
+            assert [each async for each in client.read_results(job.name)]
+
+
+def test_a_table_is_incomplete_until_a_later_job_succeeds(client, folder):
+    first, second = (footage.record(folder / "in", "door", range(start, start + 30)) for start in (0, 30))
+    recording = Recording(layout=footage.LAYOUT)
+    tasks = [VideoTask(Detect(DETECTOR), lines=[Line.parse("mid=0.5,1,0.5,0")], recording=recording)]
+    output = Output((folder / "out").as_uri(), OutputFormat.DELTA)
+    client.wait_output(client.create_job(Manifest(first.as_uri()), tasks, output=output).name)
+    name = client.create_job(Videos([second]), tasks, output=output, pool=NO_WORKERS).name
+    with warns_here(f"{name} is still running"):
+        assert read_output(output.uri).num_rows == 30
+    client.cancel_job(name)
+    for read in (client.wait_output, lambda name: list(client.read_video_results(name))):
+        with warns_here(f"{name} was cancelled"):
+            read(name)
+    assert list(video_frames(client, name, follow=True))
+    for read in (read_output, read_counts):
+        with warns_here(f"{name} was cancelled"):
+            read(output.uri)
+    assert not client.wait_output(client.create_job(Manifest(first.as_uri()), tasks, output=output).name).row_count
+    assert read_output(output.uri).num_rows == 30
+
+
+def test_an_output_is_incomplete_without_its_videos(client, folder):
+    client.wait_output(client.create_job([Item(image(8), "a")], CLASSIFY, output=Output(f"{folder.as_uri()}/out")).name)
+    videos, output = Videos([footage.write(folder / "a.mp4", range(5))]), Output(f"{folder.as_uri()}/out/_videos")
+    name = client.create_job(videos, DETECT, output=output, pool=NO_WORKERS).name
+    with warns_here("_videos/manifest.json"):
+        read_output(folder / "out")
+    with warns_here("was cancelled"):
+        client.wait_output(client.cancel_job(name).name)
+    with warns_here(f"{name} was cancelled"):
+        read_output(folder / "out")
+
+
+@pytest.mark.parametrize("count", [1, 20])
+def test_a_retry_may_recompute_its_deadline(client, count):
+    def create(hours, **options):
+        deadline = datetime.now(UTC) + timedelta(hours=hours)
+        return client.create_job([image(8)] * count, CLASSIFY, request_id=request_id, deadline=deadline, **options)
+
+    request_id = str(uuid.uuid4())
+    first, second = create(1), create(2)
+    assert (second.name, second.deadline) == (first.name, first.deadline)
+    with pytest.raises(AlreadyExistsError):
+        create(2, priority=1)

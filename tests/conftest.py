@@ -19,7 +19,7 @@ from zoofleet.errors import UnavailableError
 from zoofleet.worker.config import WorkerConfig
 
 pytest.register_assert_rewrite("tests.support.models", "tests.support.scheduler", "tests.support.worker")
-pytest_plugins = ["tests.support.tiers"]
+pytest_plugins = ["tests.support.budget", "tests.support.tiers"]
 
 # gRPC's own threads log between tests, where pytest captures nothing. It reads the variable once, on import; the
 # programs that tests start must not inherit it.

@@ -10,22 +10,25 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 75
     strategy:
       matrix:
         python: ["3.11", "3.13"]
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # scripts/compatibility compares the tree with each released commit
+          fetch-depth: 0 # the compatibility check and the order of the slow tests need the history
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      # promtool, with which tests try the alerts, and a real proxy.
-      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus squid
       # The Kubernetes API server of the tests runs in a user namespace, which Ubuntu restricts.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: durations-${{ matrix.python }}
+          path: build/ci
   installs: # .ci/run has the environment `newest`
     runs-on: ubuntu-24.04
     timeout-minutes: 30

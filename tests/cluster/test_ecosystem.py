@@ -25,6 +25,7 @@ from opentelemetry.proto.trace.v1.trace_pb2 import Span
 from PIL import Image
 from tests.support.cluster import Cluster, jpegs
 from tests.support.docs import programs
+from tests.support.tools import tool
 
 from zoofleet import Classify, Client
 from zoofleet._local.redis_server import RedisServer
@@ -167,10 +168,8 @@ def test_the_security_guide_ends_with_a_job(address: str, tmp_path: Path) -> Non
 @pytest.fixture(scope="module")
 def node() -> None:
     """Skips what needs Node where it is not; fails in CI."""
-    if not (shutil.which("node") and shutil.which("npm")):
-        if os.environ.get("CI"):
-            pytest.fail("there is no node or no npm")
-        pytest.skip("there is no node or no npm")
+    tool("node")
+    tool("npm")
 
 
 def test_the_client_in_node(node: None, address: str, tmp_path: Path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import io
 import json
-import shutil
 import subprocess
 
 import jsonschema
@@ -16,6 +15,7 @@ from PIL import Image
 from tests.support import onnx_graphs
 from tests.support.docs import programs
 from tests.support.ports import free_port
+from tests.support.tools import tool
 from tests.support.waiting import block_until
 
 from zoofleet import Classify, Client, OnnxRecipe
@@ -26,8 +26,8 @@ MODEL = "mobilenet_v3_small@random"
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 def test_curl_gets_the_record_of_a_job(cluster, media, tmp_path):
+    tool("curl")
     host = f"localhost:{free_port()}"
     options = "--http-address", host.replace("localhost", "127.0.0.1"), "--blob-uri", str(tmp_path / "blobs")
     cluster.start_scheduler(*options)

@@ -6,7 +6,6 @@ import json
 import os
 import pty
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -23,6 +22,7 @@ import yaml
 from tests.support.cluster import Cluster, jpegs
 from tests.support.forked import PYTHON
 from tests.support.ports import free_port
+from tests.support.tools import tool
 
 from zoofleet import Classify, Client
 from zoofleet._local.redis_server import RedisServer
@@ -48,11 +48,7 @@ def queries() -> list[str]:
 
 @pytest.fixture(scope="module")
 def promtool() -> str:
-    """Skips what needs Prometheus's own tool. CI installs it."""
-    found = shutil.which("promtool")
-    if found is None:
-        pytest.skip("there is no promtool: apt-get install prometheus")
-    return found
+    return tool("promtool")
 
 
 @pytest.fixture(scope="module")
@@ -114,10 +110,9 @@ def test_every_metric_that_is_named_is_served_and_the_other_way_round(
     for stage in ("decode", "wait", "encode"):
         assert f'zoofleet_worker_stage_seconds_count{{model="{MODEL}",stage="{stage}"}} 3.0' in worker
     assert f'zoofleet_worker_batch_items_sum{{model="{MODEL}"}} 3.0' in worker
-    if promtool := shutil.which("promtool"):
-        for page in pages:
-            checked = subprocess.run([promtool, "check", "metrics"], input=page, capture_output=True, text=True)
-            assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
+    for page in pages:
+        checked = subprocess.run([tool("promtool"), "check", "metrics"], input=page, capture_output=True, text=True)
+        assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
 
 
 WITHOUT_AV = "import sys; sys.modules['av'] = None; from zoofleet._cli import app; app()"

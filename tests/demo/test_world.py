@@ -159,7 +159,6 @@ def test_clips_move_as_they_are_called(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.weekly
 def test_a_resumed_training_equals_one_without_a_break(tmp_path: Path) -> None:
     recipe = RECIPES["backbone_mobilenet_v3_small"]
 
@@ -221,7 +220,6 @@ def test_a_file_in_place_of_a_folder_is_refused(
 
 
 @pytest.mark.slow
-@pytest.mark.weekly
 def test_the_command_trains_and_another_recipe_begins_with_it(tmp_path: Path) -> None:
     def run(name: str, steps: int) -> subprocess.CompletedProcess[str]:
         command = ["-m", "demo.train", name, "--out", str(tmp_path), "--steps", str(steps), "--threads", "1"]

@@ -60,7 +60,6 @@ def assert_close(found, expected):
 
 
 @pytest.mark.parametrize("builder", [pytest.param(x, marks=() if x in QUICK else pytest.mark.slow) for x in FAMILIES])
-@pytest.mark.weekly
 async def test_results_equal_the_cpu_workers(gpu, builder, media, monkeypatch):
     module = small_model(builder)
     monkeypatch.setattr(loading, "_build", lambda name, device: module)

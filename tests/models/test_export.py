@@ -23,7 +23,7 @@ from zoofleet.models import get_model
 from zoofleet.models.detection import Detector
 from zoofleet.models.detection.generalized_rcnn import GeneralizedRCNN
 
-pytestmark = [pytest.mark.slow, pytest.mark.weekly]
+pytestmark = pytest.mark.slow
 
 CATALOG = _catalog.builders()
 

@@ -14,7 +14,7 @@ from torch.utils import _pytree as pytree
 from zoofleet.models import get_model
 from zoofleet.models.detection import FCOS, Detector
 
-pytestmark = [pytest.mark.slow, pytest.mark.weekly]
+pytestmark = pytest.mark.slow
 
 DETECTORS = (
     "fasterrcnn_resnet50_fpn",

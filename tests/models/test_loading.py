@@ -73,7 +73,6 @@ def assert_same(found: nn.Module, expected: nn.Module) -> None:
 
 
 @pytest.mark.parametrize("builder", parts.marked(reference.smallest_of_each_file(), ["squeezenet1_1"]))
-@pytest.mark.weekly
 def test_a_model_is_the_one_that_get_model_gives(builder: str, monkeypatch: pytest.MonkeyPatch) -> None:
     weights, options = get_model_weights(builder).DEFAULT, options_of(builder)
     if builder == "quantized_mobilenet_v3_large":

@@ -124,7 +124,6 @@ def converted(request: pytest.FixtureRequest) -> Iterator[Converted]:
 
 
 @pytest.mark.parametrize("name", parts.marked(NAMES, ["quantized_shufflenet_v2_x0_5"]))
-@pytest.mark.weekly
 def test_the_layout_equals_the_manifest(name: str) -> None:
     if "mobilenet" in name and "qnnpack" not in SUPPORTED:
         pytest.skip("this build of PyTorch has no qnnpack")
@@ -174,7 +173,6 @@ def test_random_weights_get_the_references_scales(name: str, monkeypatch: pytest
 
 
 @pytest.mark.slow
-@pytest.mark.weekly
 def test_int8_agrees_with_float_on_structured_inputs(converted: Converted) -> None:
     right = torch.arange(SCENES).repeat_interleave(len(converted.pictures) // SCENES)
     top1, top1_float = converted.int8_logits.argmax(1), converted.float_logits.argmax(1)

@@ -180,7 +180,6 @@ DETECTORS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("recipe", DETECTORS, ids=lambda recipe: recipe.__name__)
-@pytest.mark.weekly
 def test_detectors_of_replaced_parts_train_and_detect(recipe: Callable[[], tuple[nn.Module, nn.Module]]) -> None:
     torch.manual_seed(0)
     model, replaced = recipe()

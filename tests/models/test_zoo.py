@@ -74,7 +74,6 @@ def test_output_equals_the_reference(built: Built) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WIDER)
 @torch.inference_mode()
-@pytest.mark.weekly
 def test_a_wider_model_equals_the_reference(name: str) -> None:
     arguments = reference.arguments_of(name)
     with torch.device("meta"):
@@ -89,6 +88,5 @@ def test_a_wider_model_equals_the_reference(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", parts.marked(reference.smallest_of_each_file(), QUICKEST))
-@pytest.mark.weekly
 def test_two_threads_on_one_model_equal_one(name: str) -> None:
     checks.assert_thread_safe(name)

@@ -67,6 +67,6 @@ def test_planar_pixels_are_refused(resize):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly
+@pytest.mark.sanitizer
 def test_sanitizers_find_nothing(tmp_path):
     emulated.assert_pass_sanitized(tmp_path, "bilinear.cpp", 30, __file__, "-k", "equal")

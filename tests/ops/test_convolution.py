@@ -108,7 +108,7 @@ def test_equals_torch_on_nan_and_infinity(method, lanes):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly
+@pytest.mark.sanitizer
 def test_sanitizers_find_nothing(tmp_path, monkeypatch):
     names = ("convolution", "depthwise", "matrix_product", "winograd")
     sources = [emulated.ROOT / "csrc" / f"{name}.cpp" for name in names]

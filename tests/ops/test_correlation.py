@@ -168,7 +168,6 @@ print(peak() - before)
 
 
 @pytest.mark.slow
-@pytest.mark.weekly
 def test_raft_large_fits_in_2_gib() -> None:
     # A process of its own, since the peak is the process's.
     done = subprocess.run([sys.executable, "-c", _PEAK_OF_RAFT_LARGE], capture_output=True, text=True, check=True)

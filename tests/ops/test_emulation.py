@@ -18,6 +18,7 @@ TESTS = "tests/ops/test_cuda.py"
 
 
 @pytest.mark.timeout(900)  # on a machine that is busy; half a minute of CPU
+@pytest.mark.sanitizer
 def test_kernels_equal_the_cpus(tmp_path: Path) -> None:
     result = emulated.run_watched(emulated.build(tmp_path / "kernels.so"), TESTS)
     assert result.returncode == 0, result.stdout[-5000:] + result.stderr[-5000:]
@@ -66,7 +67,6 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.weekly
 def test_faults_show(fault: str, tmp_path: Path) -> None:
     file, before, after, test, symptom = FAULTS[fault]
     sources = shutil.copytree(emulated.ROOT / "csrc", tmp_path / "csrc")

@@ -151,6 +151,7 @@ def test_bytes_of_any_view_equal_pillows(mode):
 
 
 @pytest.mark.slow
+@pytest.mark.sanitizer
 def test_sanitizers_find_nothing(tmp_path):
     """Upright views take the AVX2 code where there is any, and rotated ones the portable code."""
     emulated.assert_pass_sanitized(tmp_path, "resize.cpp", 2, __file__, "-k", "any_view")

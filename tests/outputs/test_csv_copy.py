@@ -1,11 +1,11 @@
 """The CSV copy of an `--out` folder."""
 
 import csv
-import shutil
 import subprocess
 import xml.etree.ElementTree as ET
 
 import pytest
+from tests.support.tools import tool
 
 from zoofleet._cli.options import Format
 from zoofleet._cli.results import copies
@@ -58,12 +58,11 @@ def test_no_results_give_a_header(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("soffice"), reason="needs LibreOffice")
 def test_libreoffice_opens_it(tmp_path):
     header, *_ = converted(tmp_path, *({"item": name} | OBJECTS for name in NAMES))
     profile = f"-env:UserInstallation={(tmp_path / 'profile').as_uri()}"
     options = "--infilter=CSV:44/59/9,34,76"  # UTF-8, split at commas, semicolons and tabs
-    command = ["soffice", profile, "--headless", options, "--convert-to", "fods", "results.csv"]
+    command = [tool("soffice"), profile, "--headless", options, "--convert-to", "fods", "results.csv"]
     subprocess.run(command, cwd=tmp_path, check=True)
     sheet = (tmp_path / "results.fods").read_text("utf-8")
     assert "table:formula" not in sheet

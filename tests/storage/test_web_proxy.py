@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import socket
 import subprocess
 import threading
@@ -11,6 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from tests.support.ports import free_port
+from tests.support.tools import tool
 from tests.support.waiting import block_until
 
 from zoofleet._storage.storage import Storage
@@ -74,9 +74,7 @@ tunneled_site = pytest.fixture(serving, scope="module", name="tunneled_site")
 
 @pytest.fixture(scope="module")
 def squid(tunneled_site: ThreadingHTTPServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    program = shutil.which("squid") or shutil.which("squid", path="/usr/sbin")
-    if program is None:
-        pytest.skip("there is no squid: apt-get install squid")
+    program = tool("squid")
     folder, port = tmp_path_factory.mktemp("squid"), free_port()
     (folder / "hosts").write_text("127.0.0.1 images.test only-the-proxy-knows.test\n")
     # By its working directory, because Squid changes to a user who may not enter pytest's folders.

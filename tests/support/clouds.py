@@ -1,7 +1,6 @@
 """Object stores on loopback, reached through the real s3fs, adlfs and gcsfs. Each has a bucket named `bucket`."""
 
 import os
-import shutil
 import socket
 import subprocess
 import threading
@@ -14,6 +13,7 @@ from moto.server import create_backend_app
 from tests.support.fake_gcs import FakeGcs
 from tests.support.ports import free_port
 from tests.support.s3 import empty_bucket, point_at
+from tests.support.tools import tool
 from tests.support.waiting import block_until
 from werkzeug.serving import WSGIRequestHandler, make_server
 
@@ -73,8 +73,7 @@ def gcs_server():
 
 
 def _azurite():
-    if not shutil.which("npm"):
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("Azurite needs npm")
+    tool("npm")
     _CACHE.mkdir(parents=True, exist_ok=True)
     with locked(_CACHE / "lock"):
         if not (_CACHE / "installed").exists():

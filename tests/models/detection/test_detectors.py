@@ -413,7 +413,6 @@ def test_backbone_is_frozen_from_its_first_layers_on(layers: int, trained: set[s
         ("ssd300_vgg16", 2, 17),
     ],
 )
-@pytest.mark.weekly
 def test_other_backbones_are_frozen_from_their_first_layers_on(
     monkeypatch: pytest.MonkeyPatch, name: str, layers: int | None, first_trained: int
 ) -> None:

@@ -11,8 +11,6 @@ from tests.support.models.reference import Built
 
 from zoofleet.models.detection import Detector
 
-pytestmark = pytest.mark.weekly
-
 ROUNDS_AS_THE_FACTS = torch.backends.cpu.get_cpu_capability() == "AVX512"
 """Elsewhere the sampler draws other background, which moves the loss of the classes by percents."""
 RTOL = {} if ROUNDS_AS_THE_FACTS else {"loss_classifier": 5e-2}

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from zoofleet.models import get_model
 from zoofleet.models.detection.keypoint_rcnn import KeypointRCNNHeads
 
-pytestmark = [pytest.mark.slow, pytest.mark.weekly]
+pytestmark = pytest.mark.slow
 
 STEPS = 20
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import shutil
 import ssl
 import subprocess
 from collections.abc import AsyncIterator
@@ -16,6 +15,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from tests.support.scheduler.cluster import Cluster
 from tests.support.scheduler.redis_servers import Node, node
+from tests.support.tools import tool
 from tests.support.waiting import until
 
 from zoofleet.errors import UnavailableError
@@ -158,8 +158,7 @@ def certificate(directory: Path, name: str, *options: str) -> None:
 @pytest.fixture
 async def secured(redis_installed: None, tmp_path: Path) -> AsyncIterator[tuple[Node, int]]:
     """A redis-server, and a port behind which it is reached by TLS with a client's certificate only."""
-    if shutil.which("openssl") is None:
-        pytest.skip("no openssl to make certificates with")
+    tool("openssl")
     certificate(tmp_path, "server", "-addext", "subjectAltName=IP:127.0.0.1")
     certificate(tmp_path, "client")
     certificate(tmp_path, "stranger")

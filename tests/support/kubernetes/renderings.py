@@ -6,16 +6,14 @@ import functools
 import json
 import os
 import re
-import shutil
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-import pytest
 import yaml
+from tests.support.tools import tool
 
 Document: TypeAlias = dict[str, Any]
 
@@ -39,17 +37,6 @@ RENDERINGS: Final = [*OVERLAYS, *MIXES, "guide", "chart", *EXAMPLES, "chart-guid
 
 class RenderingError(Exception):
     """kustomize or Helm refused, with this message."""
-
-
-def tool(name: str) -> str:
-    """The path of a program that scripts/install provides; skips where there is none, and fails in CI."""
-    found = shutil.which(name, path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
-    if found is None:
-        message = f"no {name}: run scripts/install"
-        if os.environ.get("CI"):
-            raise AssertionError(message)
-        pytest.skip(message)
-    return found
 
 
 def _render(*command: str, text: str = "") -> list[Document]:

@@ -111,7 +111,6 @@ def _run(runner: Runner[Any], module: nn.Module) -> Sequence[Raw]:
 
 
 @pytest.mark.slow
-@pytest.mark.weekly
 def test_rounding_alone_is_accepted(runner: Runner[Any], dtype: torch.dtype) -> None:
     deviation = _compare(runner, _plan(runner, dtype), dtype)
     assert deviation.is_accepted, str(deviation)
@@ -179,7 +178,6 @@ FOLDS: Final = (_fold_without_mean, _fold_of_variance_for_deviation)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__)
-@pytest.mark.weekly
 def test_faults_are_refused(runner: Runner[Any], dtype: torch.dtype, fault: Callable[[nn.Module], None]) -> None:
     is_slow = kind_of(runner.name) is TaskKind.ESTIMATE_FLOW or runner.name.weights == _catalog.RANDOM
     if is_slow and fault is not _lost_filter:
@@ -190,7 +188,6 @@ def test_faults_are_refused(runner: Runner[Any], dtype: torch.dtype, fault: Call
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FOLDS, ids=lambda fault: fault.__name__)
-@pytest.mark.weekly
 def test_wrong_folds_are_refused(runner: Runner[Any], dtype: torch.dtype, fault: Callable[[nn.Module], None]) -> None:
     if runner.name.weights != SHAPES or not _norms(runner.module):
         pytest.skip("has no batch norms, or untrained ones, whose mean is 0 and variance 1")

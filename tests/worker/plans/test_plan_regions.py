@@ -81,7 +81,6 @@ def test_a_region_takes_lists_and_any_length_of_what_varies() -> None:
 
 @pytest.mark.skipif(not installed_version(), reason="OpenVINO is for x86-64")
 @pytest.mark.filterwarnings("ignore:`isinstance:FutureWarning")  # raised inside torch's exporter
-@pytest.mark.weekly
 def test_a_detector_in_openvino_is_within_tolerance(tmp_path: Path) -> None:
     """At two sizes, and in batches of several items and of one: `_Builder` compares on both, as for all plans."""
     name = "ssdlite320_mobilenet_v3_large@SHAPES_V1"

@@ -39,7 +39,6 @@ def resnet():
 
 
 @pytest.mark.slow
-@pytest.mark.weekly
 def test_every_classifier_exposes_the_layer_that_gives_its_logits():
     builders = [name for name, info in _catalog.builders().items() if info.task in ("classification", "video")]
     assert len(builders) > 80

@@ -1,0 +1,75 @@
+"""The order in which CI runs the files of slow tests: first those that recent changes touch."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+TOUCHES = {
+    "constraints.txt": "models ops worker gpu",
+    "csrc": "ops worker/runtime worker/plans gpu models/detection",
+    "models/detection": "models/detection models gpu",
+    "models/ops": "ops models/detection worker/runtime gpu",
+    "models _catalog transforms tests/data/zoo tests/support/models": "models worker/plans worker/runtime gpu",
+    "worker/plans worker/runtime": "worker gpu cluster",
+    "worker io _media _tracking tests/support/worker": "worker cluster gpu system",
+    "scheduler tests/support/scheduler": "scheduler cluster system",
+    "protos v1 inference _wire _values _serving": "client scheduler/api worker/api cluster system",
+    "_cli _runs _client _compat": "runs cli client cluster docs",
+    "_inputs _storage": "scheduler/manifests runs cluster",
+    "_outputs": "scheduler/outputs runs cluster",
+    "_model_files": "worker/runtime cluster",
+    "_local _launcher.py": "local system docs",
+    "_gpu_check tests/support/stand_in": "gpu",
+    "benchmarks": "bench",
+    "README.md": "docs",
+    "tests/support": "cluster system",
+}
+"""Changed paths (without `src/zoofleet/`), and the folders of `tests/` that they touch, the closest first.
+
+The first matching row counts. A change also touches the tests that mirror its folder, which needs no row.
+"""
+
+
+def touched_by(path: str) -> list[Path]:
+    """The test files and folders that a change to a file touches, the closest first."""
+    changed = Path(path.removeprefix("src/zoofleet/"))
+    if changed.is_relative_to("tests") and changed.name.startswith("test_"):
+        return [changed]
+    folders = [name.lstrip("_") for name in changed.parent.parts if name != "tests"]
+    mirrors = [Path("tests", *folders[:depth]) for depth in range(len(folders), 0, -1)]
+    row = next((tests for paths, tests in TOUCHES.items() if any(map(changed.is_relative_to, paths.split()))), "")
+    return mirrors + [Path("tests", name) for name in row.split()]
+
+
+def recent_changes(root: Path) -> list[list[str]]:
+    """The uncommitted paths, then those of each commit since the latest release, the newest first."""
+    release = (root / "tests/compatibility/releases.txt").read_text().split()[-1]
+    uncommitted = _git(root, "diff", "--name-only", "--no-renames", "HEAD")
+    log = _git(root, "log", "--name-only", "--no-renames", "--format=%x00", f"{release}..HEAD")
+    return [paths.strip().splitlines() for paths in (uncommitted + log).split("\0")]
+
+
+def priorities(files: Iterable[str], changes: Sequence[Sequence[str]]) -> dict[str, tuple[int, int]]:
+    """For each touched test file, the age of the latest change that touches it and its distance from that change."""
+    targets: dict[Path, tuple[int, int]] = {}
+    for age, paths in enumerate(changes):
+        for path in paths:
+            for distance, target in enumerate(touched_by(path)):
+                targets[target] = min(targets.get(target, (age, distance)), (age, distance))
+    matches = {file: [targets[path] for path in (Path(file), *Path(file).parents) if path in targets] for file in files}
+    return {file: min(found) for file, found in matches.items() if found}
+
+
+def ordered(files: Iterable[str], root: Path) -> list[str]:
+    """Test files by priority. The commit's hash breaks ties, so each commit reaches other untouched files."""
+    commit = _git(root, "rev-parse", "HEAD")
+    shuffled = sorted(files, key=lambda file: hashlib.sha256((commit + file).encode()).digest())
+    touched = priorities(shuffled, recent_changes(root))
+    return sorted(touched, key=touched.get) + [file for file in shuffled if file not in touched]
+
+
+def _git(root: Path, *arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], cwd=root, text=True)

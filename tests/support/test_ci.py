@@ -1,0 +1,146 @@
+"""CI runs the tests of recent changes first, keeps its deadline, and stops at a failure."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+from tests.support import budget, selection
+from tests.support.forked import PYTHON
+from tests.support.tools import tool
+
+ROOT = Path(__file__).parents[2]
+FILES = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
+
+
+def commit(root: Path, files: dict[str, str]) -> str:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    git = ["git", "-C", root, "-c", "user.name=Test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]
+    for arguments in ("init -q", "add .", "commit -qm change"):
+        subprocess.run([*git, *arguments.split()], check=True)
+    return subprocess.check_output([*git, "rev-parse", "HEAD"], text=True)
+
+
+def release(root: Path, files: dict[str, str]) -> None:
+    commit(root, {"tests/compatibility/releases.txt": commit(root, files)})
+
+
+def run_pytest(root: Path, *options: str) -> str:
+    (root / "pytest.ini").write_text(f"[pytest]\naddopts = --import-mode=importlib\npythonpath = {ROOT}\n")
+    command = [PYTHON, "-m", "pytest", "--disable-plugin-autoload", "-p", "xdist", "-p", budget.__name__, *options]
+    done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize(
+    ("changed", "closest", "further"),
+    [
+        ("models/detection/fcos.py", "models/detection/test_reference.py", "gpu/test_families.py"),
+        ("worker/engine/new.py", "worker/engine/test_costs.py", "gpu/test_families.py"),
+        ("csrc/nms.cu", "ops/test_emulation.py", "gpu/test_families.py"),
+        ("src/zoofleet/_runs/new.py", "runs/test_new.py", "cluster/test_submit.py"),
+        ("tests/system/chaos/checks.py", "system/chaos/test_chaos.py", "system/test_children.py"),
+    ],
+)
+def test_a_change_touches_its_closest_tests_first(changed: str, closest: str, further: str) -> None:
+    files = [f"tests/{name}" for name in ("deploy/test_chart.py", further, closest)]
+    touched = selection.priorities(files, [[changed]])
+    assert sorted(touched, key=touched.get) == [f"tests/{closest}", f"tests/{further}"]
+
+
+def test_a_changed_test_touches_only_itself() -> None:
+    assert list(selection.priorities(FILES, [[FILES[0], "CHANGELOG.md"]])) == FILES[:1]
+
+
+def test_every_package_touches_tests() -> None:
+    for package in ROOT.glob("src/zoofleet/*/__init__.py"):
+        path = package.resolve().relative_to(ROOT.resolve()).as_posix()
+        assert selection.priorities(FILES, [[path]]), f"add {path} to selection.TOUCHES"
+
+
+def test_changes_since_the_release_come_first_and_the_rest_rotates(tmp_path: Path) -> None:
+    files = [f"tests/p{index}/test_it.py" for index in range(30)]
+    release(tmp_path, {"p0/code.py": "", "p3/code.py": ""})
+    commit(tmp_path, {"p1/code.py": ""})
+    commit(tmp_path, {"p2/code.py": ""})
+    (tmp_path / "p3/code.py").write_text("uncommitted")
+    assert list(selection.priorities(files, selection.recent_changes(tmp_path))) == files[1:4]
+    before = selection.ordered(files, tmp_path)
+    assert before == selection.ordered(reversed(files), tmp_path)
+    commit(tmp_path, {})
+    after = selection.ordered(files, tmp_path)
+    assert before[:3] == after[:3] == [files[3], files[2], files[1]]
+    assert before != after and sorted(after) == sorted(files)
+
+
+RECORDING = """
+import pytest
+@pytest.mark.parametrize("case", range({index} + 3))
+def test_it(case, worker_id):
+    with open(worker_id, "a") as log:
+        log.write("{index}")
+"""
+
+
+@pytest.mark.slow
+def test_processes_take_whole_files_in_order(tmp_path: Path) -> None:
+    release(tmp_path, {"README.md": ""})
+    for index in reversed(range(6)):
+        commit(tmp_path, {f"tests/test_{9 - index}.py": RECORDING.format(index=index)})
+    assert "33 passed" in run_pytest(tmp_path, "-n2", "--dist=worksteal", f"--deadline={time.time() + 3600}")
+    first, second = sorted(list(log.read_text()) for log in tmp_path.glob("gw?"))
+    assert (first[0], second[0]) == ("0", "1")
+    assert first == sorted(first) and second == sorted(second) and not set(first) & set(second)
+
+
+EXPIRING = """
+import pathlib, time, pytest
+@pytest.fixture(scope="module")
+def server():
+    yield
+    time.sleep(0.2)
+    pathlib.Path("stopped").touch()
+def test_in_time(server, pytestconfig): pytestconfig.option.deadline = 0
+def test_late(server): assert False
+"""
+
+
+@pytest.mark.slow
+def test_no_test_starts_after_the_deadline(tmp_path: Path) -> None:
+    release(tmp_path, {"tests/test_a.py": "def test_late(): assert False"})
+    commit(tmp_path, {"tests/test_b.py": EXPIRING})
+    output = run_pytest(tmp_path, "-n1", f"--deadline={time.time() + 3600}", "--file-durations=seconds.tsv")
+    assert "1 passed, 2 deselected" in output
+    assert "1\ttests/test_a.py\n1\ttests/test_b.py (touched by recent changes)\n" in output
+    assert (tmp_path / "stopped").exists()
+    rows = map(str.split, (tmp_path / "seconds.tsv").read_text().splitlines())
+    assert {file: float(seconds) for seconds, file in rows}["tests/test_b.py"] >= 0.2
+
+
+@pytest.mark.parametrize(
+    ("steps", "code", "outcomes"),
+    [
+        ("step a true; step b true & wait $!", 0, ["a\tok", "b\tok"]),
+        ("step a false; step b true", 1, ["a\tFAILED"]),
+        ("step a sleep 100 & a=$!; (step b false; step c true) & wait $a", 1, ["b\tFAILED"]),
+    ],
+)
+def test_a_failed_step_stops_the_others(steps: str, code: int, outcomes: list[str], tmp_path: Path) -> None:
+    command = ["bash", "-euc", f'reports=.; source "$0"; {steps}', ROOT / ".ci/steps.sh"]
+    # A surviving step would keep the pipes open until the timeout.
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=60, start_new_session=True, check=False)
+    assert done.returncode == code
+    assert [line.partition("\t")[2] for line in (tmp_path / "steps.tsv").read_text().splitlines()] == outcomes
+
+
+@pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])
+def test_a_missing_tool_fails_in_ci(ci: str, outcome: type, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CI", ci)
+    with pytest.raises((pytest.fail.Exception, pytest.skip.Exception), match="no-such-program") as raised:
+        tool("no-such-program")
+    assert raised.type is outcome

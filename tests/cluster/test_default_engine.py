@@ -20,14 +20,14 @@ def test_the_default_engine_equals_eager_torch_within_rounding(cluster, media, t
     with Client(cluster.address) as client:
 
         def embeddings():
-            block_until(client.list_workers, "the worker does not register")
+            block_until(lambda: any(client.list_workers()), "the worker does not register")
             return np.stack([client.embed(media / name, model=MODEL, normalize=True) for name in PHOTOS])
 
         eager = cluster.start_worker("--exact-engine", "eager")
         expected = embeddings()
         eager.terminate()
         eager.wait()
-        block_until(lambda: not client.list_workers(), "the eager worker stays listed")
+        block_until(lambda: not any(client.list_workers()), "the eager worker stays listed")
         cluster.start_worker("--plan-cache", str(tmp_path / "plans"))
         actual = embeddings()
     np.testing.assert_allclose(actual, expected, atol=1e-5, rtol=0)

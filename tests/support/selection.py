@@ -17,7 +17,7 @@ TOUCHES = {
     "worker io _media _tracking tests/support/worker": "worker cluster gpu system",
     "scheduler tests/support/scheduler": "scheduler cluster system",
     "protos v1 inference _wire _values _serving": "client scheduler/api worker/api cluster system",
-    "_cli _runs _client _compat": "runs cli client cluster docs",
+    "_cli _runs _terminal _client _compat": "runs cli client cluster docs",
     "_inputs _storage": "scheduler/manifests runs cluster",
     "_outputs": "scheduler/outputs runs cluster",
     "_model_files": "worker/runtime cluster",

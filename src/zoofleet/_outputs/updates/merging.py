@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import compress
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 from zoofleet._media.discovery import RESULT_FOLDERS
 from zoofleet._outputs.json_lines import entries_of, json_line
@@ -54,90 +54,150 @@ def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], l
     `precedence` decides between two results. An item that never ran, or a video that was interrupted, replaces nothing,
     and stays only if nothing is stored. Keys that other tools have added move to the new record.
     """
-    new = _Section(file, run.offset, None)
-    finished, unfinished = {True: Replacements(), False: Replacements()}, []  # by whether they are conclusive
-    for entry, is_finished in new.results(is_complete=run.is_complete):
-        if is_finished:
-            finished[is_conclusive(entry.error, entry.version, ended_early=not run.is_complete)].add(entry)
-        else:
-            unfinished.append(entry)
-    kept, others = Replacements(), {}
-    wanted, known = {(entry.name, entry.model) for entry in unfinished}, Replacements()
-    sources = {entry.source for entry in unfinished}
+    new, steps = _Section(file, run.offset, None), _Merge(run)
+    steps.index_new(new)
+    target.writelines(steps.remaining_stored(_Section(file, 0, run.offset)))
+    target.writelines(steps.admitted_new(new))
+    return steps.renames, steps.unused_files()
 
-    names_of = cache(lambda model: _names_of(model, run.weights))
 
-    def is_replaced(entry: Entry, line: bytes) -> bool:
-        aliases = (entry._replace(model=name) for name in (names_of(entry.model) if run.weights else ()))
+class _Merge:
+    """The three passes of `merge`. Each needs what the earlier ones have found."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._names_of = cache(lambda model: _names_of(model, run.weights))
+        self._finished = {True: Replacements(), False: Replacements()}  # by whether they are conclusive
+        self._unfinished = _UnfinishedResults()
+        self._kept = Replacements()  # stored results that take precedence over new ones
+        self._replaced_videos: set[Entry] = set()
+        self._added_keys: dict[tuple[tuple[str, str], object], Mapping[str, Any]] = {}  # by identity and frame
+        self._used_files: set[str] = set()
+        self._deletable_files = set(run.files)
+        self.renames: dict[str, str] = {}
+
+    def index_new(self, new: _Section) -> None:
+        """Sort the run's results by what they may replace."""
+        is_complete = self._run.is_complete
+        for entry, is_finished in new.results(is_complete=is_complete):
+            if is_finished:
+                self._finished[is_conclusive(entry.error, entry.version, ended_early=not is_complete)].add(entry)
+            else:
+                self._unfinished.add(entry)
+
+    def remaining_stored(self, stored: _Section) -> Iterator[bytes]:
+        """Yield the stored lines without the results that the run replaces."""
+        manifest = self._run.manifest
+        for line, entries in stored.lines():
+            replaced = [self._replace_or_keep(entry, line) for entry in entries]
+            if True in replaced:
+                self._note_replaced(_record(line), list(compress(entries, replaced)))
+                if all(replaced):
+                    self._deletable_files.update(own_files(line))
+                    continue
+                line = _without(line, replaced)
+            elif manifest and entries and not entries[0].source and _is_error_of(line, manifest):
+                continue  # the run has repeated all errors of its manifest that still hold
+            if self._unfinished.entries:
+                self._unfinished.note_stored(entries)
+            self._used_files.update(_files(line))
+            yield line
+        self._run.replaced_count += len(self._replaced_videos)
+
+    def admitted_new(self, new: _Section) -> Iterator[bytes]:
+        """Yield the run's lines without the results for which a stored one stays."""
+        run, redundant = self._run, self._unfinished.already_stored()
+        for line, entries in new.lines():
+            if redundant and entries and redundant.issuperset(entries):
+                continue
+            if run.kept_count and True in (dropped := [self._kept.replaces(entry) for entry in entries]):
+                if all(dropped):
+                    continue
+                line = _without(line, dropped)
+            if self._added_keys and entries:
+                line = self._with_added_keys(line, entries[0])
+            if run.time and entries and line.endswith(b"}\n"):
+                line = b'%s,"_job_time":%d}\n' % (line[:-2], run.time)
+            yield self._with_final_file_names(line)
+
+    def unused_files(self) -> list[str]:
+        """Return the files of replaced and dropped results that no remaining line names."""
+        return sorted(self._deletable_files - self._used_files)
+
+    def _replace_or_keep(self, entry: Entry, line: bytes) -> bool:
+        """Return whether a stored result is replaced. If it takes precedence over a new one, record that."""
+        run = self._run
+        aliases = [entry._replace(model=name) for name in self._names_of(entry.model)] if run.weights else ()
         for stored in (entry, *aliases):
-            for conclusive in (each for each, results in finished.items() if results.replaces(stored)):
-                time = _JOB_TIME.search(line)
-                if not keeps_stored(
-                    conclusive=conclusive,
-                    stored_conclusive=is_conclusive(entry.error, entry.version),
-                    stored_is_newer=bool(time and run.time and is_newer(int(time[1]), run.time)),
-                ):
-                    return True
-                kept.add(stored)
-                run.kept_count += 1
-                return False
+            for conclusive, results in self._finished.items():
+                if not results.replaces(stored):
+                    continue
+                if is_kept := self._takes_precedence(entry, line, over_conclusive=conclusive):
+                    self._kept.add(stored)
+                    run.kept_count += 1
+                return not is_kept
         return False
 
-    used: set[str] = set()
-    stale = set(run.files)
-    replaced_videos: set[Entry] = set()
-    for line, entries in _Section(file, 0, run.offset).lines():
-        gone = [is_replaced(entry, line) for entry in entries]
-        if True in gone:
-            record = _record(line)
-            if record.get("video"):
-                replaced_videos.update(compress(entries, gone))
-            else:
-                run.replaced_count += 1
-            hints = hints_in(record)
-            if keys := [
-                key for key in record if key not in RESERVED_KEYS and (record[key] is not None or key in hints)
-            ]:
-                others[entries[gone.index(True)].identity, record.get("frame")] = values_in(record, keys)
-            if all(gone):
-                stale.update(own_files(line))
-                continue
-            line = _without(line, gone)
-        elif run.manifest and entries and not entries[0].source and _is_error_of(line, run.manifest):
-            continue  # the run has repeated all errors of its manifest that still hold
-        if unfinished:
-            for entry in entries:
-                if (entry.name, entry.model) in wanted or entry.source in sources:
-                    known.add(entry)
-        used.update(_files(line))
-        target.write(line)
-    run.replaced_count += len(replaced_videos)
+    def _takes_precedence(self, stored: Entry, line: bytes, *, over_conclusive: bool) -> bool:
+        time = _JOB_TIME.search(line)
+        stays: bool = keeps_stored(
+            conclusive=over_conclusive,
+            stored_conclusive=is_conclusive(stored.error, stored.version),
+            stored_is_newer=bool(time and self._run.time and is_newer(int(time[1]), self._run.time)),
+        )
+        return stays
 
-    renames: dict[str, str] = {}
-    dropped = {entry for entry in unfinished if known.replaces(entry)}
-    for line, entries in new.lines():
-        if dropped and entries and dropped.issuperset(entries):
-            continue
-        if run.kept_count and True in (gone := [kept.replaces(entry) for entry in entries]):
-            if all(gone):
-                continue
-            line = _without(line, gone)
-        if others and entries:
-            record = _record(line)
-            if added := others.get((entries[0].identity, record.get("frame")), {}):
-                added = values_in(added, (key for key in added if key not in record and key != TYPES_KEY))
-                hints = hints_in(record) | hints_in(added)
-                line = json_line({**record, **added, **({TYPES_KEY: hints} if hints else {})}).encode()
-        if run.time and entries and line.endswith(b"}\n"):
-            line = b'%s,"_job_time":%d}\n' % (line[:-2], run.time)
+    def _note_replaced(self, record: Mapping[str, object], entries: list[Entry]) -> None:
+        """Count a record's replaced results, and save the keys that other tools have added to it."""
+        if record.get("video"):
+            self._replaced_videos.update(entries)
+        else:
+            self._run.replaced_count += 1
+        hints = hints_in(record)
+        if keys := [key for key in record if key not in RESERVED_KEYS and (record[key] is not None or key in hints)]:
+            self._added_keys[entries[0].identity, record.get("frame")] = values_in(record, keys)
+
+    def _with_added_keys(self, line: bytes, entry: Entry) -> bytes:
+        record = _record(line)
+        if not (added := self._added_keys.get((entry.identity, record.get("frame")))):
+            return line
+        added = values_in(added, (key for key in added if key not in record and key != TYPES_KEY))
+        hints = hints_in(record) | hints_in(added)
+        return json_line({**record, **added, **({TYPES_KEY: hints} if hints else {})}).encode()
+
+    def _with_final_file_names(self, line: bytes) -> bytes:
+        """Give a new line's files their preferred names, if those have become free."""
+        files = self._run.files
         for name in _files(line):
-            preferred = run.files.get(name, name)
-            if preferred not in used and preferred not in run.files and name in run.files:
-                renames[name] = preferred
+            preferred = files.get(name, name)
+            if preferred not in self._used_files and preferred not in files and name in files:
+                self.renames[name] = preferred
                 line = line.replace(f'"{name}"'.encode(), f'"{preferred}"'.encode())
-            used.update((name, renames.get(name, name)))
-        target.write(line)
-    return renames, sorted(stale - used)
+            self._used_files.update((name, self.renames.get(name, name)))
+        return line
+
+
+class _UnfinishedResults:
+    """A run's items that never ran and its interrupted videos, which stay only if nothing is stored for them."""
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self._names: set[tuple[str, str]] = set()
+        self._sources: set[str] = set()
+        self._stored = Replacements()
+
+    def add(self, entry: Entry) -> None:
+        self.entries.append(entry)
+        self._names.add((entry.name, entry.model))
+        self._sources.add(entry.source)
+
+    def note_stored(self, entries: list[Entry]) -> None:
+        for entry in entries:
+            if (entry.name, entry.model) in self._names or entry.source in self._sources:
+                self._stored.add(entry)
+
+    def already_stored(self) -> set[Entry]:
+        return {entry for entry in self.entries if self._stored.replaces(entry)}
 
 
 def copy_finished(
@@ -253,6 +313,7 @@ def _files(line: bytes) -> list[str]:
 
 
 def own_files(line: bytes) -> list[str]:
+    """Return the annotated files, label maps and flows of a line's results, relative to the folder."""
     if not (names := _files(line)):
         return []
     record = _record(line)

@@ -108,6 +108,8 @@ class _Checkpoint:
 _Piece = tuple[bytes, _Checkpoint]
 """Serialized footage, and the checkpoint that covers it."""
 
+_ParsedPieces = list[tuple[Footage, _Checkpoint]]
+
 
 def find_resumptions(
     storage: Storage,
@@ -227,7 +229,7 @@ class _Walk:
         for source in self._in_order():
             progress()
             if source in self._listed:
-                if changed is None and not self._is_done(self._files[place], place):
+                if changed is None and not self._advance_over(self._files[place], place):
                     changed = place
                 place += 1
                 continue
@@ -300,37 +302,56 @@ class _Walk:
         is_own = all(checkpoint.manifest == manifest for _, checkpoint in self._pieces[source])
         return output.prune_all or (output.prune and is_own)
 
-    def _footage_of(self, source: str) -> list[tuple[Footage, _Checkpoint]]:
+    def _footage_of(self, source: str) -> _ParsedPieces:
         pieces = [(Footage.FromString(data), checkpoint) for data, checkpoint in self._pieces.get(source, ())]
         return sorted(pieces, key=lambda piece: piece[0].since_seconds)
 
-    def _is_done(self, file: ArchiveFile, place: int) -> bool:
-        """Return whether the table has what the job wants of a file. Advance over the footage that stays."""
-        current, inside = [], []
-        for footage, checkpoint in self._footage_of(file.source):
+    def _advance_over(self, file: ArchiveFile, place: int) -> bool:
+        """Advance over the stored footage of a file that stays, and return whether none of the file must run."""
+        pieces = self._footage_of(file.source)
+        self._warn_if_grown(file, pieces)
+        before, inside = self._split_by_range(pieces)
+        for piece in before:
+            self._accept(*piece, place)
+        current = [each for each, checkpoint in pieces if each.version == file.version and not checkpoint.is_incomplete]
+        if not (self._covers(file, current) and self._is_continuous(inside, current)):
+            return False
+        self._accept_file(file, inside, place)
+        return True
+
+    def _warn_if_grown(self, file: ArchiveFile, pieces: _ParsedPieces) -> None:
+        for footage, _ in pieces:
+            if footage.id and footage.version != file.version and self._ended_before_range(footage, file):
+                self._warn(_GROWN_WARNING.format(file.name))
+
+    def _split_by_range(self, pieces: _ParsedPieces) -> tuple[_ParsedPieces, _ParsedPieces]:
+        """Return the footage before the job's time range, and that inside it. An unreadable file counts as inside."""
+        before, inside = [], []
+        for footage, checkpoint in pieces:
             since, until = limits_in(footage.placement, self._options)
             is_readable = bool(footage.placement.frame_count)
             if is_readable and min(footage.until_seconds, footage.placement.duration_seconds) <= since + ROUNDING:
-                self._accept(footage, checkpoint, place)
+                before.append((footage, checkpoint))
             elif footage.id and (not is_readable or footage.since_seconds < until - ROUNDING):
                 inside.append((footage, checkpoint))
-            if footage.id and footage.version != file.version and self._ended_before_range(footage, file):
-                self._warn(_GROWN_WARNING.format(file.name))
-            if footage.version == file.version and not checkpoint.is_incomplete:
-                current.append(footage)
-        if not self._covers(file, current):
-            return False
+        return before, inside
+
+    def _is_continuous(self, pieces: _ParsedPieces, current: Sequence[Footage]) -> bool:
+        """Return whether each piece is current and continues the one before it, starting at the accepted footage."""
         ids = self._ids
-        for footage, _ in inside:
+        for footage, _ in pieces:
             if footage not in current or (ids and footage.previous_id not in ids):
                 return False
             ids = {footage.id}
-        for footage, checkpoint in inside:
+        return True
+
+    def _accept_file(self, file: ArchiveFile, pieces: _ParsedPieces, place: int) -> None:
+        """Accept a finished file's footage in the time range. The next file must continue the last piece."""
+        for footage, checkpoint in pieces:
             self._accept(footage, checkpoint, place)
-        self._ids = ids
+            self._ids = {footage.id}
         if self._head is not None and Footage.FromString(self._head.footage[-1]).source == file.source:
             self._first = place + 1
-        return True
 
     def _ended_before_range(self, footage: Footage, file: ArchiveFile) -> bool:
         """Return whether an earlier version of a file had no more frames when the time range began."""

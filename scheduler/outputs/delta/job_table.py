@@ -42,6 +42,7 @@ from zoofleet.scheduler.outputs.delta.rows import (
     where,
     with_column,
 )
+from zoofleet.scheduler.outputs.delta.staged_videos import StagedVideos
 from zoofleet.scheduler.outputs.delta.table import Change, Table, selected
 from zoofleet.scheduler.outputs.delta.time_range import TimeRange
 from zoofleet.scheduler.outputs.folder import Folder
@@ -321,38 +322,21 @@ class JobTable:
     def _whole_videos(
         self, snapshot: Snapshot, change: Change, staged: Sequence[DataFile]
     ) -> tuple[list[DataFile], HashSet]:
-        """Return the files with the videos' true keys, and the keys of the videos that now have no rows.
+        """Return the files with the videos' final keys, and the keys of the videos that now have no rows.
 
         Such a video is staged as one row without a frame. A job that ended early keeps only its complete videos.
         """
-        rowless: set[str] = set()
-        keys: dict[str, str] = {}
-        ended: set[str] = set()
-        failed: set[str] = set()
-        by_file: dict[DataFile, set[str]] = {file: set() for file in staged}
-        for file in staged:
-            for batch in snapshot.batches(file, (*ENTRY_KEYS, KEY)):
-                by_file[file].update(found := batch[KEY].unique().to_pylist())
-                keys |= {key: key for key in found if key not in keys}
-                for row in batch.filter(pc.or_(batch["source"].is_valid(), batch["error"].is_valid())).to_pylist():
-                    entry = Entry.of(row)
-                    (failed if entry.error else ended).add(row[KEY])
-                    if row["frame"] is None:
-                        rowless.add(row[KEY])
-                    if entry.source:
-                        keys[row[KEY]] = key_of(*entry.identity)
-        kept = keys if self._succeeded else {key: keys[key] for key in keys if key in ended and key not in failed}
-        distinct = {key: true for true, key in {true: key for key, true in kept.items()}.items()}
+        videos = StagedVideos(snapshot, staged)
+        final_keys = videos.final_keys(only_complete=not self._succeeded)
 
         def keys_of(rows: Any) -> Iterator[str | None]:
-            return map(distinct.get, pc.if_else(rows["frame"].is_valid(), rows[KEY], None).to_pylist())
+            return map(final_keys.get, pc.if_else(rows["frame"].is_valid(), rows[KEY], None).to_pylist())
 
-        emptied = HashSet([np.array([keys[key] for key in rowless - failed], np.bytes_)])
-        right = {key for key, true in distinct.items() if key == true} - rowless
-        stays = {file: file.rows >= _SMALL_ROWS and own <= right for file, own in by_file.items()}
+        unchanged = {key for key, final in final_keys.items() if key == final} - videos.rowless
+        stays = {file: file.rows >= _SMALL_ROWS and keys <= unchanged for file, keys in videos.by_file.items()}
         copied = [file for file in staged if not stays[file]]
         copies = self._with_keys(snapshot, change, copied, keys_of, self._manifest or None)
-        return [*filter(stays.get, staged), *copies], emptied
+        return [*filter(stays.get, staged), *copies], videos.emptied()
 
     def _with_keys(
         self,

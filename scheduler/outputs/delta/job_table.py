@@ -6,6 +6,7 @@ import hashlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -30,15 +31,14 @@ from zoofleet.scheduler.outputs.delta.columns import Carried, Refill
 from zoofleet.scheduler.outputs.delta.history import collect_attachments, ended_jobs, newer_jobs
 from zoofleet.scheduler.outputs.delta.overlap import FingerprintSet, OverlapIndex
 from zoofleet.scheduler.outputs.delta.prune import Pruner
+from zoofleet.scheduler.outputs.delta.removal import Removal
 from zoofleet.scheduler.outputs.delta.rows import (
     Mask,
     NewRows,
     failed_rows,
-    item_parts,
     keys_in,
     mask_of,
     name_keys,
-    of_models,
     where,
     with_column,
 )
@@ -163,7 +163,7 @@ class JobTable:
                     "from other inputs; if it lists the whole table, use --prune-all"
                 )
         replaced = change.replaced_rows + sum(part.get("replaced", 0) for part in parts)
-        return Ending(change.note, pruner.warning if pruner else "", notes, replaced)
+        return Ending(change.pruned_rows, pruner.warning if pruner else "", notes, replaced)
 
     def _is_due(self, parts: Sequence[PartEntry]) -> bool:
         """Return whether half of the interval has passed since the last commit. The next part may take a whole one."""
@@ -184,7 +184,7 @@ class JobTable:
     def _report(self, outcome: str, change: Change) -> None:
         self._counts.table_commits[outcome] += 1
         if outcome == "committed":
-            self._counts.table_rows.update(replaced=change.replaced_rows, pruned=change.note)
+            self._counts.table_rows.update(replaced=change.replaced_rows, pruned=change.pruned_rows)
             self._counts.table_bytes += sum(file.size for file in change.added)
 
     def _batches(
@@ -222,33 +222,17 @@ class JobTable:
         added, new = self._admitted(snapshot, change, stored, added, newer)
         reruns_errors = is_last and self._succeeded and bool(self._manifest or pruner)
         recording = self._job.spec.tasks[0].video.recording
-        time_range = TimeRange(recording, snapshot, added) if stored and has_time_range(recording) else None
-
-        def select(rows: Any) -> Mask:
-            keys = keys_in(rows)
-            has_no_source = mask_of(rows["source"].is_null())
-            same_input = mask_of(pc.equal(pc.fill_null(rows[MANIFEST], ""), self._manifest))
-            is_older = ~mask_of(pc.is_in(rows[JOB], newer))
-            replaced = new.keys.has(keys) | where(rows, has_no_source, lambda some: new.by_name.has(keys_in(some)))
-            # Ids are unique within a manifest, and a source that cannot be read may have another name or none.
-            by_id = same_input & is_older & bool(self._manifest)
-            replaced |= where(rows, by_id & ~conclusive_rows(rows), lambda some: new.by_name.has(name_keys(some)))
-            by_id &= bool(len(new.without_source))
-            replaced |= where(rows, by_id, lambda some: new.without_source.has(name_keys(some)))
-            if reruns_errors:  # such as those of invalid lines, which have no identity
-                errors = has_no_source & mask_of(rows["error"].is_valid()) & mask_of(rows["video"].is_null())
-                earlier = is_older & mask_of(pc.not_equal(rows[JOB], job_name(self._job.job_id)))
-                replaced |= errors & same_input & earlier & of_models(rows, map(model_name_of, self._job.spec.tasks))
-            replaced |= emptied.has(keys) & is_older
-            if time_range is not None:
-                replaced = where(rows, replaced, time_range.covers)
-            pruned = gone.has(item_parts(keys)) & ~replaced
-            if time_range is not None:
-                pruned = where(rows, pruned, time_range.has_time)
-            change.note += int(pruned.sum())
-            return replaced | pruned
-
-        self._replace(snapshot, change, stored, select, new, lambda: added)
+        removal = Removal(
+            job=job_name(self._job.job_id),
+            manifest=self._manifest,
+            new=new,
+            newer_jobs=newer,
+            rerun_models=[model_name_of(task) for task in self._job.spec.tasks] if reruns_errors else [],
+            emptied=emptied,
+            gone=gone,
+            time_range=TimeRange(recording, snapshot, added) if stored and has_time_range(recording) else None,
+        )
+        self._replace(snapshot, change, stored, partial(removal.select, change), new, lambda: added)
 
     def _replace(
         self,
@@ -282,7 +266,7 @@ class JobTable:
             conclusive = ~new.inconclusive.has(stored)
             stays = keeps_stored(conclusive=conclusive, stored_conclusive=is_conclusive, stored_is_newer=is_newer)
             keys.append(stored[is_match & stays])
-            # As in `_merge`, an error may only be recognizable by its id.
+            # As in `Removal`, an error may only be recognizable by its id.
             by_id = mask_of(pc.equal(rows[MANIFEST], self._manifest)) & ~is_match & (is_conclusive | is_newer)
             found = name_keys(rows.filter(by_id & bool(len(new.unidentified))))
             names.append(found[new.unidentified.has(found)])

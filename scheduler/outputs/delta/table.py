@@ -46,7 +46,7 @@ class Change:
     Attributes:
         added: the data files that it adds.
         removed: those that it removes.
-        note: a number that is stored with the transaction.
+        pruned_rows: the removed rows whose items are gone. It is stored with the transaction.
         scratch: the files written for this attempt, which are deleted unless it commits them.
         obsolete: the job's data files that the table will never list, because copies have taken their place.
         removed_rows: the rows that it replaces or removes.
@@ -56,7 +56,7 @@ class Change:
 
     added: list[DataFile] = field(default_factory=list)
     removed: list[DataFile] = field(default_factory=list)
-    note: int = 0
+    pruned_rows: int = 0
     scratch: list[str] = field(default_factory=list)
     obsolete: list[str] = field(default_factory=list)
     removed_rows: int = 0
@@ -65,8 +65,8 @@ class Change:
 
     @property
     def replaced_rows(self) -> int:
-        """The removed rows that were not pruned. 0 for a repeated commit, which has only its `note`."""
-        return max(self.removed_rows - self.note, 0)
+        """The removed rows that were not pruned. 0 for a repeated commit, which has only `pruned_rows`."""
+        return max(self.removed_rows - self.pruned_rows, 0)
 
 
 class Table:
@@ -198,7 +198,7 @@ class Table:
                 change.removed_rows += int(dropped.sum())
 
     def commit(self, transaction: str, plan: Callable[[Snapshot, Change], None], time: int = 0) -> Change:
-        """Commit a change once, however often this is called, and return it. A repeated call has only its `note`.
+        """Commit a change once, however often this is called, and return it. A repeated call has only `pruned_rows`.
 
         The table first gets the job's columns, in a commit of its own.
 
@@ -214,7 +214,7 @@ class Table:
             change = Change()
             with self.snapshot() as snapshot:
                 if transaction in snapshot.transactions:
-                    return Change(note=snapshot.transactions[transaction][0])
+                    return Change(pruned_rows=snapshot.transactions[transaction][0])
                 try:
                     altered = self._altered(snapshot, change)
                     if not altered:
@@ -226,7 +226,7 @@ class Table:
                     self.delete(change.scratch)
                     return change
                 commit, *checkpoint = altered or snapshot.next_commit(
-                    change.added, change.removed, (transaction, change.note, time)
+                    change.added, change.removed, (transaction, change.pruned_rows, time)
                 )
             if not self.folder.create(*commit):
                 self._report("conflict", change)

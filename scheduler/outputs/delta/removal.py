@@ -1,0 +1,92 @@
+"""The rules by which a commit removes stored rows. Each takes a batch of N rows and returns a mask of shape (N,)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from pyarrow import compute as pc
+
+from zoofleet._outputs.delta.log import JOB, MANIFEST
+from zoofleet._outputs.updates.precedence import conclusive_rows
+from zoofleet.scheduler.outputs.delta.rows import (
+    Mask,
+    NewRows,
+    failed_rows,
+    item_parts,
+    keys_in,
+    mask_of,
+    name_keys,
+    of_models,
+    where,
+)
+from zoofleet.scheduler.outputs.delta.table import Change
+from zoofleet.scheduler.outputs.delta.time_range import TimeRange
+from zoofleet.scheduler.outputs.names import HashSet
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Removal:
+    """What decides which stored rows one commit removes.
+
+    Attributes:
+        job: the name of the committing job.
+        manifest: the name of its manifest; empty for uploaded items.
+        new: the rows that the commit adds.
+        newer_jobs: the names of the jobs that were created later, as an Arrow array.
+        rerun_models: the models whose failed items of this input have all run again.
+        emptied: the keys of the videos that now have no rows.
+        gone: the `item_parts` of the keys to prune.
+        time_range: the job's time range, outside which frames stay.
+    """
+
+    job: str
+    manifest: str
+    new: NewRows
+    newer_jobs: Any
+    rerun_models: Sequence[str]
+    emptied: HashSet
+    gone: HashSet
+    time_range: TimeRange | None
+
+    def select(self, change: Change, rows: Any) -> Mask:
+        """Return which rows are replaced or pruned, and count the pruned ones in `change`."""
+        keys = keys_in(rows)
+        replaced = self._replaced(rows, keys)
+        pruned = self.gone.has(item_parts(keys)) & ~replaced
+        if self.time_range is not None:
+            pruned = where(rows, pruned, self.time_range.has_time)
+        change.pruned_rows += int(pruned.sum())
+        return replaced | pruned
+
+    def _replaced(self, rows: Any, keys: Any) -> Mask:
+        is_older = ~mask_of(pc.is_in(rows[JOB], self.newer_jobs))
+        of_input = is_older & mask_of(pc.equal(pc.fill_null(rows[MANIFEST], ""), self.manifest))
+        has_new_row = self.new.keys.has(keys)
+        is_emptied = self.emptied.has(keys) & is_older
+        replaced = has_new_row | is_emptied | self._sourceless_with_new_id(rows)
+        if self.manifest:  # only there are ids unique across runs
+            replaced |= self._unreadable_before(rows, of_input) | self._failed_without_source_now(rows, of_input)
+        if self.rerun_models:
+            replaced |= self._outdated_errors(rows) & of_input
+        return replaced if self.time_range is None else where(rows, replaced, self.time_range.covers)
+
+    def _sourceless_with_new_id(self, rows: Any) -> Mask:
+        """Match a row without a source by its id, which is all that its key covers."""
+        return where(rows, mask_of(rows["source"].is_null()), lambda some: self.new.by_name.has(keys_in(some)))
+
+    def _unreadable_before(self, rows: Any, among: Mask) -> Mask:
+        """Match an inconclusive error by its id, because an unreadable source may have had another name."""
+        return where(rows, among & ~conclusive_rows(rows), lambda some: self.new.by_name.has(name_keys(some)))
+
+    def _failed_without_source_now(self, rows: Any, among: Mask) -> Mask:
+        """Match a row by its id if the new result is an error without a source."""
+        errors = self.new.without_source
+        return where(rows, among & bool(len(errors)), lambda some: errors.has(name_keys(some)))
+
+    def _outdated_errors(self, rows: Any) -> Mask:
+        """Find other jobs' errors without an identity, such as invalid lines. This job has repeated those that hold."""
+        has_no_identity = mask_of(rows["source"].is_null()) & mask_of(rows["video"].is_null())
+        of_other_job = mask_of(pc.not_equal(rows[JOB], self.job))
+        return failed_rows(rows) & has_no_identity & of_other_job & of_models(rows, self.rerun_models)

@@ -22,7 +22,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.manifests.expansion import Expansion
 from zoofleet.scheduler.manifests.feed import LEAST_PAUSE, LONGEST_HOLD, ReadError, Reading, WrongDiskError
-from zoofleet.scheduler.manifests.modes import choose_mode
+from zoofleet.scheduler.manifests.modes import choose_mode, fallback_warning
 from zoofleet.scheduler.manifests.planning import Planner
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.queue.folder_marks import UNSHARED_SECONDS, UnsharedFolderError
@@ -105,6 +105,8 @@ class Expander:
             if job.expanding and job.spec.HasField("output") and not job.mode and not job.items:
                 mode = await choose_mode(self._reading, job, change)
                 job = await self._queue.choose_mode(job.job_id, mode.name, mode.reason, mode.findings)
+            if warning := fallback_warning(job):
+                await self._queue.warn(job.job_id, "checkpoints", warning)
             if job.expanding:
                 await (Planner if job.ranges else Expansion)(self._reading, job, change).run()
         except ReadError as failure:

@@ -62,6 +62,19 @@ async def choose_mode(reading: Reading, job: JobRecord, change: asyncio.Event) -
                 return replace(mode, findings=reader.choices.findings)
 
 
+def fallback_warning(job: JobRecord) -> str:
+    """Return how running as items changes a job's results; empty if it does not."""
+    has_checkpoints = (
+        job.spec.output.format == jobs_pb2.Output.FORMAT_DELTA and job.spec.tasks[0].video.recording.joined
+    )
+    if not has_checkpoints or job.mode != jobs_pb2.Job.MODE_ITEMS:
+        return ""
+    return (
+        "the table's checkpoints are not continued, so all listed files run again, and tracks and running totals start "
+        f"anew. Once the workers can run ranges, submit the whole recording again. The cause: {job.mode_reason}"
+    )
+
+
 def _shard_of(reader: ManifestReader) -> str:
     return reader.page[0].cursor.shard if reader.page and reader.page[0].cursor else ""
 

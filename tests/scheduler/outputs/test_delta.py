@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+from contextlib import aclosing
 from dataclasses import replace
 
 import pyarrow as pa
@@ -17,7 +18,19 @@ from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
 from tests.support.scheduler.tables import answers_in, answers_to, listing, run, table_at, write_files
 from tests.support.waiting import until
 
-from zoofleet import AsyncClient, Classify, Item, JobState, Manifest, Output, Task, errors, read_output
+from zoofleet import (
+    AsyncClient,
+    Classify,
+    Item,
+    JobState,
+    Manifest,
+    Output,
+    Recording,
+    Task,
+    VideoTask,
+    errors,
+    read_output,
+)
 from zoofleet._outputs.base import Layout
 from zoofleet._outputs.delta.log import read_entries
 from zoofleet._storage.storage import Storage
@@ -302,3 +315,16 @@ async def test_two_jobs_that_name_one_table_differently_do_not_corrupt_it(cluste
         run(cluster, items[:20], table_at(tmp_path / "table")), run(cluster, items[10:], table_at(tmp_path / "link"))
     )
     assert answers_in(tmp_path / "table") == answers_to({f"id-{index}": str(index) for index in range(30)})
+
+
+async def test_a_recording_that_falls_back_to_segments_has_a_warning(cluster, tmp_path):
+    await cluster.start(output_prefixes=(tmp_path.as_uri(),), uri_prefixes=(tmp_path.as_uri(),))
+    await cluster.start_worker("old", "--level", "5")
+    write_files(tmp_path, {"in/a.mp4": "video"})
+    task = VideoTask(Task(MODEL), recording=Recording())
+    async with AsyncClient(cluster.address) as client:
+        job = await client.create_job(listing(tmp_path / "in"), [task], output=table_at(tmp_path / "t"))
+        async with aclosing(client.watch_job(job.name)) as states:
+            while not (job.warnings or job.finished):
+                job = await anext(states)
+    assert "checkpoints are not continued" in job.warnings[0] and "older than 0.6" in job.warnings[0]

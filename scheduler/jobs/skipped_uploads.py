@@ -92,7 +92,8 @@ class SkippedUploads:
         """
         source, is_segment = item.source, self._spec.tasks[0].HasField("video")
         if item.HasField("source"):
-            if len(source.name.encode()) > _MAX_NAME_BYTES or len(source.version.encode()) > _MAX_VERSION_BYTES:
+            name_bytes = max(len(source.name.encode()), len(source.row_name.encode()))
+            if name_bytes > _MAX_NAME_BYTES or len(source.version.encode()) > _MAX_VERSION_BYTES:
                 raise InvalidArgumentError(
                     f"the source of item {item_id[:80]!r} is too long; accepted: a name of at most {_MAX_NAME_BYTES} "
                     f"bytes and a version of at most {_MAX_VERSION_BYTES}"

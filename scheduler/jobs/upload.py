@@ -37,6 +37,7 @@ from zoofleet.scheduler.jobs.legacy_digest import LegacyDigest
 from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
 from zoofleet.scheduler.jobs.skipped_uploads import SkippedUploads
 from zoofleet.scheduler.jobs.table_models import table_namings
+from zoofleet.scheduler.jobs.unnamed_media import UnnamedMedia
 from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
 from zoofleet.scheduler.manifests.anchors import find_anchor
 from zoofleet.scheduler.manifests.reader import check_manifest
@@ -113,6 +114,7 @@ class Upload:
         set_terms(self._spec, spec.job)
         self._spec.result_folders.extend(_checked_folders("result_folders", spec.job.result_folders, _RESULT_FOLDERS))
         self._spec.skip_done.extend(_checked_folders("skip_done", spec.job.skip_done, _EARLIER_OUTPUTS))
+        self._unnamed = UnnamedMedia(self._spec, config)
         self._skipped = SkippedUploads(self._spec, config)
         if spec.job.HasField("output"):
             self._spec.output.CopyFrom(
@@ -252,6 +254,8 @@ class Upload:
             mark_sampling(self._spec.tasks)
         if not self._known and not self._spec.manifest_uri:
             await self._skipped.store_inventory(self._job_id)
+        if self._unnamed.warning:
+            self._spec.warnings.append(self._unnamed.warning)
         self._spec.skipped.update(self._skipped.counts)
         mark = await self._mark_folder()
         marker = await self._mark_table()
@@ -388,6 +392,8 @@ class Upload:
             await self._skipped.load(await self.resolved())
         if not isinstance(item, vision_pb2.Item):
             self._skipped.lose_inventory()
+        elif item.source.row_name and not self._known:
+            await self._unnamed.name(item.source)
         is_done = isinstance(item, vision_pb2.Item) and self._skipped.drops(item_id, item, position)
         staged = StagedItem.of(item_id, item, self._config.max_item_bytes)
         if self._old_digest is None:

@@ -30,6 +30,8 @@ CRASHES, FAILS_ONCE, ALWAYS_FAILS = 3, 4, 5
 """The heights of images that kill the worker, and of those that get a transient error."""
 FAILS_IF_BRIGHT = 6
 """The height of images on which `DETECTOR` fails if it finds something."""
+FAILING_LIMIT = 13
+"""The `max_detections` with which `DETECTOR` fails on every image."""
 
 
 def image(width, height=8):
@@ -175,6 +177,8 @@ def _serve(folder, seconds):
             return [{"boxes": each.inputs[0]} for each in batch]
 
         def finish(self, prepared, raw, options):
+            if options.max_detections == FAILING_LIMIT:
+                raise InvalidArgumentError("not with this limit")
             ones = np.ones(len(raw["boxes"]), np.float32)
             return Detections(prepared.image_size, raw["boxes"].numpy(), ones, ones.astype(int), ("spot",) * len(ones))
 

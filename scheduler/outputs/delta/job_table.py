@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import astuple
 from functools import partial
 from typing import Any, Final
@@ -26,6 +27,7 @@ from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.recordings import has_time_range
 from zoofleet._wire.names import job_name
 from zoofleet._wire.sources import uri_name
+from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.outputs.amend import Requeued
 from zoofleet.scheduler.outputs.delta.columns import Carried, Refill
 from zoofleet.scheduler.outputs.delta.history import collect_attachments, ended_jobs, newer_jobs
@@ -42,6 +44,7 @@ from zoofleet.scheduler.outputs.delta.rows import (
     where,
     with_column,
 )
+from zoofleet.scheduler.outputs.delta.same_inputs import moved_input_warnings, unchanged_successes
 from zoofleet.scheduler.outputs.delta.staged_videos import StagedVideos
 from zoofleet.scheduler.outputs.delta.table import Change, Table, selected
 from zoofleet.scheduler.outputs.delta.time_range import TimeRange
@@ -53,7 +56,7 @@ from zoofleet.scheduler.outputs.sink import PartEntry
 from zoofleet.scheduler.queue.output_state import Ending
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.stats import Counts
-from zoofleet.v1 import jobs_pb2
+from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _SMALL_ROWS: Final = 1000
 """Data files with fewer frames are merged when they are committed."""
@@ -104,6 +107,8 @@ class JobTable:
         amends = self._job.spec.output.amends
         # An item that never ran keeps its row. For a video, such an error shows that it is incomplete.
         results = part.results if frames and not amends else part.stored
+        if not frames and not self._manifest:
+            results = list(map(_with_row_name, results))
         file = self.table.write_file(self._batches(results, first, frames, last=part.last), f"part-{self._job.job_id}")
         if amends:
             requeued = Requeued(results, of_frames=frames is not None)
@@ -155,6 +160,10 @@ class JobTable:
         collect_attachments(self.table)
         kept = change.kept_rows + sum(part.get("kept", 0) for part in parts)
         notes = [kept_notice(kept, job_name(self._job.job_id))] if kept else []
+        if parts:
+            # The output is complete, even if another writer has meanwhile removed a file or cleared a row's names.
+            with suppress(ZoofleetError, TypeError), self.table.snapshot() as snapshot:
+                notes += moved_input_warnings(snapshot, self._job)
         if pruner is not None:
             pruner.remember()
             if pruner.others:
@@ -257,9 +266,10 @@ class JobTable:
     ) -> tuple[list[DataFile], NewRows]:
         """Return the files without the rows that `precedence` drops. One frame decides for its whole video."""
         new = self._new_rows(snapshot, files if stored_files else ())  # only stored rows are compared with them
-        if not len(new.inconclusive) and not len(newer):
+        keys = unchanged_successes(snapshot, stored_files, files, new) if self._job.has_only_errors else []
+        if not keys and not len(new.inconclusive) and not len(newer):
             return files, new
-        keys, names = [], []
+        names = []
         for rows in (batch for file in stored_files for batch in snapshot.batches(file, KEY_COLUMNS)):
             stored, is_newer = keys_in(rows), mask_of(pc.is_in(rows[JOB], newer))
             is_conclusive, is_match = conclusive_rows(rows), new.keys.has(stored)
@@ -373,6 +383,12 @@ class JobTable:
             new,
             lambda: self._with_keys(snapshot, change, [staged], keys_of, manifest),
         )
+
+
+def _with_row_name(data: bytes) -> bytes:
+    """Replace a serialized result's id with its `Source.row_name`, if it has one."""
+    name = vision_pb2.Result.FromString(data).source.row_name
+    return data + vision_pb2.Result(item_id=name).SerializeToString() if name else data
 
 
 def _uncommitted(parts: Sequence[PartEntry]) -> list[DataFile]:

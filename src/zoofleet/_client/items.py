@@ -317,6 +317,8 @@ class ItemReader:
             if identity is not None:
                 item.source.name, item.source.version = identity
                 item.source.by_source = by_source and needs_by_source(item_id, identity[0])
+            if skipper.names_rows and not own_id:
+                _name_row(item, source)
         return item_id, item
 
     def _add(self, read: tuple[str, vision_pb2.Item | ZoofleetError] | None) -> int:
@@ -358,6 +360,15 @@ async def read_item(source: ItemSource) -> vision_pb2.Item:
 def _is_at_hand(source: ItemSource | vision_pb2.Item) -> bool:
     """Return whether nothing of an item would keep the event loop waiting."""
     return isinstance(source.media if isinstance(source, Item) else source, bytes | Uri)
+
+
+def _name_row(item: vision_pb2.Item, source: ItemSource) -> None:
+    """Name the table row of an item without an id: by its path or location, and only without those by its position."""
+    media = source.media if isinstance(source, Item) else source
+    name, version = identity_of(item)
+    path = slashed(media) if isinstance(media, str | os.PathLike) and name.startswith("file:") else ""
+    item.source.name, item.source.version, item.source.by_source = name, version, bool(name)
+    item.source.row_name = path if path and path.isprintable() else name or item.item_id
 
 
 def _is_named_by_path(source: ItemSource) -> bool:

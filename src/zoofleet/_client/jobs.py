@@ -186,7 +186,7 @@ class JobsCalls(Connection):
         field = {"strict_job": job} if is_strict else field_for("job", job)
         spec = jobs_pb2.JobSpec(request_id=request_id or str(uuid.uuid4()), **field)
         done = await asyncio.to_thread(read_done, done_paths, await self._resolved(spec)) if done_paths else None
-        skipper = Skipper(done)
+        skipper = Skipper(done, names_rows=job.output.format == jobs_pb2.Output.FORMAT_DELTA)
         if isinstance(items, PendingManifest):
             await asyncio.to_thread(items.write, skipper)
         sent = (

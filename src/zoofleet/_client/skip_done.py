@@ -135,13 +135,15 @@ class Skipper:
 
     Args:
         done: what local outputs have finished; None to skip nothing.
+        names_rows: whether the job writes to a table, in which positions do not identify items.
 
     Attributes:
         files: identifies local files.
         counts: the skipped items by reason.
     """
 
-    def __init__(self, done: DoneItems | None) -> None:
+    def __init__(self, done: DoneItems | None, *, names_rows: bool = False) -> None:
+        self.names_rows = names_rows
         self.done = done
         self.files = LocalSources()
         self.counts: Counter[str] = Counter()

@@ -495,6 +495,7 @@ class Source(message.Message):
     BY_SOURCE_FIELD_NUMBER: builtins.int
     ENDING_SAMPLINGS_FIELD_NUMBER: builtins.int
     COLUMNS_FIELD_NUMBER: builtins.int
+    ROW_NAME_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The item's location, such as the URI of its file. Its `item_id` if empty. At most 16 KiB."""
     version: builtins.str
@@ -506,6 +507,10 @@ class Source(message.Message):
     by_source: builtins.bool
     """Whether `item_id` is only a position or a path, so that `name` identifies the item across jobs. If unset, an ID that
     equals the item's position counts as one.
+    """
+    row_name: builtins.str
+    """For an uploaded item whose `item_id` is only its position: its `item` in a Delta table, such as its path. At most
+    16 KiB. If `name` is empty, pass the position; the scheduler extends it if the table has another item of that name.
     """
     @builtins.property
     def ending_samplings(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
@@ -524,10 +529,11 @@ class Source(message.Message):
         by_source: builtins.bool | None = ...,
         ending_samplings: abc.Iterable[builtins.str] | None = ...,
         columns: abc.Iterable[ColumnValue] | None = ...,
+        row_name: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_by_source", b"_by_source", "by_source", b"by_source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_by_source", b"_by_source", "by_source", b"by_source", "columns", b"columns", "ending_samplings", b"ending_samplings", "name", b"name", "partial", b"partial", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_by_source", b"_by_source", "by_source", b"by_source", "columns", b"columns", "ending_samplings", b"ending_samplings", "name", b"name", "partial", b"partial", "row_name", b"row_name", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__by_source: _TypeAlias = typing.Literal["by_source"]  # noqa: Y015
     _WhichOneofArgType__by_source: _TypeAlias = typing.Literal["_by_source", b"_by_source"]  # noqa: Y015

@@ -1,5 +1,6 @@
 """How new results replace earlier ones in an `--out` folder, also after a run was killed or by an earlier release."""
 
+import io
 import json
 import signal
 import subprocess
@@ -10,6 +11,7 @@ from tests.support.forked import PYTHON
 from zoofleet import Classify
 from zoofleet._client.skip_done import read_done
 from zoofleet._outputs.updates.merged_results import FolderResults
+from zoofleet._outputs.updates.merging import Run, merge
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.sources import task_digest
 
@@ -81,7 +83,7 @@ SKU = {"source": "file:///a/1.jpg"}
             record("1.jpg", source="file:///a/1.jpg file:///a/2.jpg"),
             True,
         ),
-        (record("1.jpg"), record("1.jpg", error=INVALID), True),
+        (record("1.jpg"), record("1.jpg", version="2", error=INVALID), True),
         (record("file:///a/1.jpg", **SKU), unsourced("file:///a/1.jpg", error={"type": "ItemTooLargeError"}), True),
         (record("1.jpg"), unsourced("1.jpg", error=INVALID), False),
         (unsourced("1.jpg"), record("1.jpg"), True),
@@ -150,6 +152,44 @@ def test_a_video_is_replaced_as_a_whole(tmp_path):
     assert merged(tmp_path, a + video("b", has_end=False), b) == a + b
     done = read_done([tmp_path], [TASK])
     assert [done.reason("v.mp4", f"file:///{folder}/v.mp4", "1") for folder in "abc"] == ["done", "done", None]
+
+
+def failing(frames, indices):
+    for index in indices:
+        frames[index]["results"][0]["error"] = INVALID
+    return frames
+
+
+def test_a_run_without_a_success_keeps_the_successes_of_unchanged_inputs(tmp_path):
+    old, new = [record("1.jpg"), record("2.jpg")], [failure("1.jpg", INVALID), failure("2.jpg", INVALID, version="2")]
+    assert merged(tmp_path, old, new) == [old[0], new[1]]
+    assert merged(tmp_path, old, [*new, record("3.jpg")]) == [*new, record("3.jpg")]
+    partly, wholly = failing(video("a"), [1]), failing(video("a"), range(3))
+    assert merged(tmp_path, video("a"), wholly) == video("a")
+    assert merged(tmp_path, partly, wholly) == merged(tmp_path, video("a"), partly) == partly
+
+
+def photos(folder, version, count=3):
+    return [record(f"{number}.jpg", folder, version) for number in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "warns"),
+    [
+        (photos("a", "9-1", 1), photos("b", "9-1"), True),
+        (photos("a", "9-1"), photos("b", "9-2"), True),
+        (photos("a", "9-1", 4200)[-5:], photos("b", "9-1", 4200), True),
+        (video("a", "9-1"), video("b", "9-1"), True),
+        (photos("a", "9-1", 1), photos("b", "9-2"), False),
+        (photos("a", "9-1"), photos("b", "8-1"), False),
+        (photos("a", "9-1"), photos("a", "9-1"), False),
+        ([record("sku-1", **SKU)], [record("sku-2", source="file:///b/1.jpg")], False),
+    ],
+)
+def test_moved_and_copied_files_cause_a_warning(old, new, warns):
+    earlier, later = ("".join(json.dumps(each) + "\n" for each in records).encode() for records in (old, new))
+    merge(io.BytesIO(earlier + later), io.BytesIO(), run := Run(len(earlier), is_complete=True))
+    assert ["file:///a/" in each and "--skip-done" in each for each in run.warnings] == [True] * warns
 
 
 _TERMINATED = """

@@ -14,12 +14,14 @@ from typing import Any, BinaryIO, Final
 from zoofleet._media.discovery import RESULT_FOLDERS
 from zoofleet._outputs.json_lines import entries_of, json_line
 from zoofleet._outputs.records import RESERVED_KEYS, TYPES_KEY, hints_in, values_in
-from zoofleet._outputs.updates.identity import Entry, Replacements
+from zoofleet._outputs.updates.identity import Entry, Replacements, without_columns
+from zoofleet._outputs.updates.moved_inputs import MovedInputs
 from zoofleet._outputs.updates.precedence import is_conclusive, is_newer, keeps_stored
 from zoofleet._outputs.updates.whole_videos import WholeVideo, WholeVideos
 
 _FILE: Final = re.compile(rf'"((?:{"|".join(RESULT_FOLDERS)})/[^"/]+)"'.encode())
 _FILE_KEYS: Final = ("annotated", "label_map", "flow")
+_MOVE_REMEDY: Final = "to keep only the new rows, submit all inputs once without --skip-done"
 _JOB_TIME: Final = re.compile(rb'"_job_time": ?(\d{1,20})')
 
 
@@ -36,6 +38,7 @@ class Run:
         time: when that job was created, in milliseconds. The merge adds it to its records as `_job_time`.
         kept_count: set by the merge: the stored results that stayed although the run has others.
         replaced_count: set by the merge: the stored results that were replaced. A video counts once per model.
+        warnings: set by the merge: messages for the user, such as about rows that moved files have doubled.
     """
 
     offset: int
@@ -46,6 +49,7 @@ class Run:
     time: int = 0
     kept_count: int = 0
     replaced_count: int = 0
+    warnings: list[str] = field(default_factory=list)
 
 
 def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], list[str]]:
@@ -58,6 +62,7 @@ def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], l
     steps.index_new(new)
     target.writelines(steps.remaining_stored(_Section(file, 0, run.offset)))
     target.writelines(steps.admitted_new(new))
+    run.warnings += steps.moved.warnings(_MOVE_REMEDY)
     return steps.renames, steps.unused_files()
 
 
@@ -74,22 +79,30 @@ class _Merge:
         self._added_keys: dict[tuple[tuple[str, str], object], Mapping[str, Any]] = {}  # by identity and frame
         self._used_files: set[str] = set()
         self._deletable_files = set(run.files)
+        self._failed_inputs: set[int] = set()  # the `_input_hash` of each new result, if none has succeeded
+        self.moved = MovedInputs()
         self.renames: dict[str, str] = {}
 
     def index_new(self, new: _Section) -> None:
         """Sort the run's results by what they may replace."""
         is_complete = self._run.is_complete
+        has_success = bool(new.partly_failed)
         for entry, is_finished in new.results(is_complete=is_complete):
+            if not (has_success := has_success or not entry.error):
+                self._failed_inputs.add(_input_hash(entry))
             if is_finished:
+                self.moved.add_new(entry)
                 self._finished[is_conclusive(entry.error, entry.version, ended_early=not is_complete)].add(entry)
             else:
                 self._unfinished.add(entry)
+        if has_success:
+            self._failed_inputs.clear()
 
     def remaining_stored(self, stored: _Section) -> Iterator[bytes]:
         """Yield the stored lines without the results that the run replaces."""
         manifest = self._run.manifest
         for line, entries in stored.lines():
-            replaced = [self._replace_or_keep(entry, line) for entry in entries]
+            replaced = [self._replace_or_keep(entry, line, stored) for entry in entries]
             if True in replaced:
                 self._note_replaced(_record(line), list(compress(entries, replaced)))
                 if all(replaced):
@@ -100,6 +113,9 @@ class _Merge:
                 continue  # the run has repeated all errors of its manifest that still hold
             if self._unfinished.entries:
                 self._unfinished.note_stored(entries)
+            if entries and self.moved.may_match(entries[0].source):
+                for entry in entries:
+                    self.moved.add_stored(entry)
             self._used_files.update(_files(line))
             yield line
         self._run.replaced_count += len(self._replaced_videos)
@@ -124,7 +140,7 @@ class _Merge:
         """Return the files of replaced and dropped results that no remaining line names."""
         return sorted(self._deletable_files - self._used_files)
 
-    def _replace_or_keep(self, entry: Entry, line: bytes) -> bool:
+    def _replace_or_keep(self, entry: Entry, line: bytes, section: _Section) -> bool:
         """Return whether a stored result is replaced. If it takes precedence over a new one, record that."""
         run = self._run
         aliases = [entry._replace(model=name) for name in self._names_of(entry.model)] if run.weights else ()
@@ -132,11 +148,18 @@ class _Merge:
             for conclusive, results in self._finished.items():
                 if not results.replaces(stored):
                     continue
-                if is_kept := self._takes_precedence(entry, line, over_conclusive=conclusive):
+                is_protected = self._has_failed_unchanged(entry, section)
+                if is_kept := is_protected or self._takes_precedence(entry, line, over_conclusive=conclusive):
                     self._kept.add(stored)
                     run.kept_count += 1
                 return not is_kept
         return False
+
+    def _has_failed_unchanged(self, stored: Entry, section: _Section) -> bool:
+        """Return whether a stored result has successes, and a run without any has failed on the same input."""
+        if not self._failed_inputs or (stored.error and stored not in section.partly_failed):
+            return False
+        return _input_hash(stored) in self._failed_inputs
 
     def _takes_precedence(self, stored: Entry, line: bytes, *, over_conclusive: bool) -> bool:
         time = _JOB_TIME.search(line)
@@ -241,6 +264,7 @@ class _Section:
             if entry.frame is not None
         ]
         self._videos = videos.all
+        self.partly_failed = {video.entry for video in videos.all if video.entry.error and video.has_success}
 
     def _read(self) -> Iterator[bytes]:
         position = self._file.seek(self._start)
@@ -264,6 +288,10 @@ class _Section:
             yield from ((entry, not entry.never_ran) for entry in _entries(line) if entry.frame is None)
         for video in self._videos:
             yield video.entry, not video.entry.never_ran and (video.has_end or is_complete)
+
+
+def _input_hash(entry: Entry) -> int:
+    return hash((entry.source or entry.name, without_columns(entry.version)))
 
 
 def _names_of(model: str, weights: Mapping[str, str]) -> list[str]:

@@ -2,7 +2,8 @@
 
 A result is *conclusive* if its source could be read: it is a success, or an error about the content. A result replaces
 a stored one unless its job is older, or the stored one is conclusive and it is not. Outages, jobs that end early and
-jobs revived from a backup therefore never turn a success into an error, or into an older result.
+jobs revived from a backup therefore never turn a success into an error, or into an older result. A run without
+any success also leaves the successes of unchanged inputs, because its model or options are then the likelier cause.
 
 The functions take NumPy arrays, for a part of a table, as well as single values, for a line of `results.jsonl`.
 """
@@ -58,5 +59,6 @@ def kept_notice(count: int, job: str) -> str:
     """Return the warning of a job that had this many results dropped."""
     return (
         f"kept the stored result for {count} of this job's results, because the source could not be read, the job "
-        f"ended early, or a newer job has run. 'zoofleet jobs results {job}' lists all results and errors"
+        f"ended early or had no success, or a newer job has run. 'zoofleet jobs results {job}' lists all results and "
+        "errors"
     )

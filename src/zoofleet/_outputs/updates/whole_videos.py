@@ -22,15 +22,18 @@ class WholeVideo:
         entry: stands for them. It has an error if any frame does, and a source if the last frame or an error has one.
         last: the index of the latest frame.
         has_end: whether the video's last frame is among them.
+        has_success: whether any of them has succeeded.
     """
 
     entry: Entry
     last: int = -1
     has_end: bool = False
+    has_success: bool = False
 
     def add(self, frame: Entry) -> None:
         """Take the entry of a frame."""
         whole, self.last = self.entry, frame.frame or 0
+        self.has_success |= not frame.error
         if frame.source or frame.error:
             self.has_end |= not frame.error
             located = frame if frame.source else whole

@@ -1,0 +1,73 @@
+"""Finds stored rows that are about the same content as a job's: unchanged files that failed, and moved files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+from pyarrow import compute as pc
+
+from zoofleet._outputs.delta.log import JOB, KEY, DataFile, Snapshot
+from zoofleet._outputs.updates.identity import ENTRY_KEYS, Entry, hashed, without_columns
+from zoofleet._outputs.updates.moved_inputs import SAMPLE_SIZE, MovedInputs
+from zoofleet._wire.names import job_name
+from zoofleet.scheduler.outputs.delta.rows import NewRows, failed_rows, keys_in, mask_of
+from zoofleet.scheduler.outputs.names import HashSet
+from zoofleet.scheduler.queue.records import JobRecord
+
+_INPUT_COLUMNS: Final = (KEY, "source", "source_version", "error")
+_REMEDY: Final = (
+    "delete the table's rows whose source is in the old location, or submit all of its inputs as one --manifest with "
+    "--prune-all"
+)
+
+
+def unchanged_successes(
+    snapshot: Snapshot, stored: Sequence[DataFile], added: Sequence[DataFile], new: NewRows
+) -> list[NDArray[np.bytes_]]:
+    """Return the keys that have a stored success, and the same source and version in the added files."""
+    inputs = HashSet(_inputs(_with_source(rows)) for rows in _batches(snapshot, added, _INPUT_COLUMNS))
+    successes, unchanged = [], []
+    for batch in _batches(snapshot, stored, _INPUT_COLUMNS):
+        rows = batch.filter(new.keys.has(keys_in(batch)))
+        successes.append(np.unique(keys_in(rows)[~failed_rows(rows)]))
+        located = _with_source(rows)  # of a video, only the last frame and errors
+        unchanged.append(keys_in(located)[inputs.has(_inputs(located))])
+    succeeded = HashSet(successes)
+    return [keys[succeeded.has(keys)] for keys in unchanged]
+
+
+def moved_input_warnings(snapshot: Snapshot, job: JobRecord) -> list[str]:
+    """Return a warning if other jobs have stored a finished job's files under another location."""
+    name, moved = job_name(job.job_id), MovedInputs()
+    if all(name in transaction for transaction in snapshot.transactions):
+        return []
+    stride = max(job.committed // SAMPLE_SIZE, 1)
+    # Parts are named after their job. Rewritten files may have rows of any job.
+    own = [file for file in snapshot.files if job.job_id in file.name or not file.name.startswith("part-")]
+    for batch in _batches(snapshot, own, (*ENTRY_KEYS, JOB)):
+        rows = _with_source(batch.filter(pc.equal(batch[JOB], name)))
+        for row in rows.take(np.arange(0, rows.num_rows, stride)).to_pylist():
+            moved.add_new(Entry.of(row))
+    others = [file for file in snapshot.files if job.job_id not in file.name]
+    for batch in _batches(snapshot, others, (*ENTRY_KEYS, JOB)):
+        rows = _with_source(batch.filter(pc.not_equal(batch[JOB], name)))
+        for row in rows.filter(np.fromiter(map(moved.may_match, rows["source"].to_pylist()), np.bool_)).to_pylist():
+            moved.add_stored(Entry.of(row))
+    return moved.warnings(_REMEDY)
+
+
+def _batches(snapshot: Snapshot, files: Sequence[DataFile], columns: Sequence[str]) -> Iterator[Any]:
+    return (batch for file in files for batch in snapshot.batches(file, columns))
+
+
+def _with_source(rows: Any) -> Any:
+    return rows.filter(mask_of(rows["source"].is_valid()))
+
+
+def _inputs(rows: Any) -> NDArray[np.bytes_]:
+    """Return a hash of each row's key, source and content version, shape (N,)."""
+    texts = (f"{row[KEY]} {row['source']} {without_columns(row['source_version'] or '')}" for row in rows.to_pylist())
+    return np.array(list(map(hashed, texts)), np.bytes_)

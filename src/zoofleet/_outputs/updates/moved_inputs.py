@@ -1,0 +1,75 @@
+"""Notices that a run's files are already in its output under another location, as after a project was moved."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import cached_property
+from typing import Final
+
+from zoofleet._outputs.updates.identity import Entry, covers_content, without_columns
+
+SAMPLE_SIZE: Final = 2048
+"""New results that suffice for the comparison, because a move affects whole folders."""
+
+_MAX_SIMILAR: Final = 8
+"""Compared results of one name and size. Folders of uncompressed frames may have thousands."""
+
+
+class MovedInputs:
+    """Compares an even sample of new results with the stored ones that stay. Add all new ones first.
+
+    A moved file has the same name and version. A copy has only the same name and size, which unrelated files share by
+    chance, so copies count only if they are most of the new results.
+    """
+
+    def __init__(self) -> None:
+        self._sample: list[Entry] = []
+        self._count, self._stride = 0, 1
+        self._copies: dict[Entry, str] = {}  # the stored source of each
+        self._move: tuple[Entry, str] | None = None
+
+    def add_new(self, entry: Entry) -> None:
+        """Take a result of the run."""
+        self._count += 1
+        if self._count % self._stride == 0 and _is_comparable(entry):
+            self._sample.append(entry)
+            if len(self._sample) == 2 * SAMPLE_SIZE:
+                self._sample, self._stride = self._sample[1::2], 2 * self._stride
+
+    def may_match(self, source: str) -> bool:
+        """Return whether a stored result of this source is worth passing to `add_stored`."""
+        return self._move is None and source.rpartition("/")[2] in self._by_file_name
+
+    def add_stored(self, stored: Entry) -> None:
+        """Take a result of an earlier run that stays in the output."""
+        for new in self._by_file_name.get(stored.source.rpartition("/")[2], {}).get(_model_and_size(stored), ()):
+            if new.source != stored.source and _is_comparable(stored):
+                self._copies[new] = stored.source
+                if without_columns(new.version) == without_columns(stored.version):
+                    self._move = new, stored.source
+
+    def warnings(self, remedy: str) -> list[str]:
+        """Return a warning that ends with the remedy, or none if nothing seems to have moved."""
+        if self._move is None and 2 * len(self._copies) <= len(self._sample):
+            return []
+        new, old = self._move or next(iter(self._copies.items()))
+        fact = "files seem to have been moved or copied, and now have rows for both locations"
+        return [f"{fact}, such as {old} and {new.source}; {remedy}"]
+
+    @cached_property
+    def _by_file_name(self) -> dict[str, dict[tuple[str, str], list[Entry]]]:
+        found: dict[str, dict[tuple[str, str], list[Entry]]] = defaultdict(dict)
+        for entry in self._sample:
+            similar = found[entry.source.rpartition("/")[2]].setdefault(_model_and_size(entry), [])
+            if len(similar) < _MAX_SIMILAR:
+                similar.append(entry)
+        return found
+
+
+def _is_comparable(entry: Entry) -> bool:
+    """Return whether a result has a version, and is identified by its location rather than by an ID of the user."""
+    return covers_content(entry.version) and "://" in entry.identity[0]
+
+
+def _model_and_size(entry: Entry) -> tuple[str, str]:
+    return entry.model, without_columns(entry.version).partition("-")[0]

@@ -6,7 +6,6 @@ import gc
 import importlib
 import os
 import signal
-import sys
 from collections.abc import Iterator
 from functools import partialmethod
 from pathlib import Path
@@ -53,14 +52,6 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(20_000)  # with the default of 700, collections take 6% of the suite's CPU time
     gc.enable()
-
-
-@pytest.fixture(autouse=True)
-def fresh_consoles() -> None:
-    """Forget the command's consoles, which hold the streams of an earlier test."""
-    if console := sys.modules.get("zoofleet._terminal.console"):
-        console.stdout.cache_clear()
-        console.stderr.cache_clear()
 
 
 @pytest.fixture(scope="session")

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from zoofleet._client.video_analysis import AsyncVideoAnalysis, VideoSource
     from zoofleet._client.video_segments import Videos
     from zoofleet._local.owning_client import local_cluster
+    from zoofleet._runs.api import Run, submit
     from zoofleet._values.count_history import CategoryCount, CountHistory, CountPeriod, RegionCounts
     from zoofleet._values.counts import CountEvent, Counts, Line, LineCount, Zone, ZoneCount
     from zoofleet._values.event_pictures import EventPicture, StreamPictures
@@ -117,6 +118,7 @@ __all__ = [
     "Recording",
     "RegionCounts",
     "Result",
+    "Run",
     "Segment",
     "Segmentation",
     "Stream",
@@ -146,6 +148,7 @@ __all__ = [
     "local_cluster",
     "read_counts",
     "read_output",
+    "submit",
 ]
 
 _HOMES: Final = {
@@ -192,6 +195,7 @@ _HOMES: Final = {
     "_client.video_segments": ("Videos",),
     "_values.recordings": ("Recording",),
     "_local.owning_client": ("local_cluster",),
+    "_runs.api": ("Run", "submit"),
     "_values.counts": ("Line", "Zone", "Counts", "CountEvent", "LineCount", "ZoneCount"),
     "_values.video": ("FrameResults", "VideoTask", "VideoInfo", "VideoSummary"),
     "_values.weights": ("CustomWeights", "OnnxGraph", "OnnxRecipe", "Preprocessing", "Quantization"),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -61,6 +62,11 @@ def check_cluster_uri(uri: str) -> str:
             "location on the cluster such as file:///data/results"
         )
     return uri
+
+
+def shell_word(text: str | os.PathLike[str]) -> str:
+    """Quote an argument of a suggested command for this system's shell."""
+    return f'"{text}"' if WINDOWS else shlex.quote(os.fspath(text))
 
 
 def legal_name(name: str) -> str:

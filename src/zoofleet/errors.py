@@ -3,6 +3,7 @@
     ZoofleetError
     ├── InvalidArgumentError            an invalid value; retrying does not help
     │   ├── InvalidModelNameError
+    │   ├── UsageError                  arguments that do not fit together
     │   ├── InvalidMediaError           an image or video that cannot be decoded
     │   └── ItemTooLargeError           over the byte or pixel limit
     ├── NotFoundError
@@ -16,6 +17,7 @@
     ├── PermissionDeniedError
     │   └── MediaPermissionError        an unreadable file; also an InvalidMediaError
     ├── FailedPreconditionError         a valid request in the wrong state
+    │   └── IncompleteRunError          `submit` ended without storing a result for each item
     ├── ResourceExhaustedError          try again after `retry_after`
     ├── UnavailableError                try again
     │   ├── SourceUnavailableError      a camera is unreachable, or has stopped sending
@@ -42,7 +44,7 @@ Readers issue an `IncompleteWarning` for a job or output that lacks results.
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Any, ClassVar
 
 __all__ = [
     "AbortedError",
@@ -55,6 +57,7 @@ __all__ = [
     "DeviceHungError",
     "FailedPreconditionError",
     "IncompleteWarning",
+    "IncompleteRunError",
     "InternalError",
     "InvalidArgumentError",
     "InvalidMediaError",
@@ -77,6 +80,7 @@ __all__ = [
     "UnimplementedError",
     "UnknownModelError",
     "UnknownWeightsError",
+    "UsageError",
     "WeightsUnavailableError",
     "WorkerNotFoundError",
     "ZoofleetError",
@@ -107,6 +111,10 @@ class InvalidArgumentError(ZoofleetError, ValueError):
 
 class InvalidModelNameError(InvalidArgumentError):
     """A model name not of the form `builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`."""
+
+
+class UsageError(InvalidArgumentError):
+    """The inputs, models and output of a run do not fit together. A command exits with code 2."""
 
 
 class InvalidMediaError(InvalidArgumentError):
@@ -187,6 +195,19 @@ class FailedPreconditionError(ZoofleetError):
     """The system is not in the state that the call requires."""
 
     code = 9
+
+
+class IncompleteRunError(FailedPreconditionError):
+    """`submit` ended without storing a result for each item.
+
+    Args:
+        message: the cause.
+        run: the `Run`, with its counts and the results that were stored.
+    """
+
+    def __init__(self, message: str, run: Any = None) -> None:
+        super().__init__(message)
+        self.run = run
 
 
 class ResourceExhaustedError(ZoofleetError):

@@ -14,8 +14,8 @@ from tests.support.video_files import video
 
 from zoofleet import Classification, Detections, Flow, FrameResults, Result, Segmentation
 from zoofleet._catalog import ModelName
-from zoofleet._cli.results.annotated_video import AnnotatedVideo
 from zoofleet._media.rle import encode
+from zoofleet._runs.folders.annotated_video import AnnotatedVideo
 from zoofleet._values.pictures import Legend, annotate
 from zoofleet._values.results import Outcome
 
@@ -121,7 +121,7 @@ def test_frames_may_share_a_time_and_change_their_size(tmp_path):
 
 def test_sound_that_mp4_cannot_hold_is_reported(tmp_path, monkeypatch):
     source, warnings = tmp_path / "clip.avi", []
-    monkeypatch.setattr("zoofleet._cli.results.annotated_video._warn", warnings.append)
+    monkeypatch.setattr("zoofleet._runs.folders.annotated_video._warn", warnings.append)
     with av.open(str(source), "w") as writer:
         pictures, sound = writer.add_stream("mpeg4", rate=25), writer.add_stream("pcm_alaw", rate=8000)
         silence = av.AudioFrame.from_ndarray(np.zeros((1, 800), np.int16))

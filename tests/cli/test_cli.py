@@ -20,11 +20,11 @@ from tests.support.odd_media import clip_with_latin1_tags, odd_images
 from typer.testing import CliRunner
 
 from zoofleet._cli import _commands
-from zoofleet._cli.results.output import ResultWriter
 from zoofleet._client.items import item_ids
 from zoofleet._media.rle import encode
 from zoofleet._media.sources import read_error
 from zoofleet._outputs.records import record_of
+from zoofleet._runs.folders.writer import ResultWriter
 from zoofleet._values.results import Flow, Result, Segmentation
 from zoofleet._wire.locations import to_uri
 from zoofleet._wire.status import to_status
@@ -137,8 +137,7 @@ def test_submit_adds_parquet_to_its_folder(server: Server, photos: Path, tmp_pat
     lines = map(json.loads, (out / "results.jsonl").read_text().splitlines())
     rows = parquet.read_table(out / "results.parquet").to_pylist()
     assert [(row["item"], row["labels"]) for row in rows] == [(line["item"], line["labels"]) for line in lines]
-    assert sorted(path.name for path in out.iterdir()) == ["results.jsonl", "results.parquet"]
-    assert "results.parquet is from an earlier run" in zoofleet(*command, address=server.address).stderr
+    assert sorted(path.name for path in out.glob("[!.]*")) == ["results.jsonl", "results.parquet"]
 
 
 def test_submit_lists_files_that_cannot_be_read(server: Server, photos: Path, tmp_path: Path) -> None:
@@ -329,9 +328,9 @@ def test_paths_become_uris_and_uris_stay(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["list.csv"], "use --manifest list.csv"),
-        (["s3://bucket/photos/"], "use --manifest s3://bucket/photos/"),
-        (["--manifest", "missing.csv"], "--manifest 'missing.csv' does not exist"),
+        (["list.csv"], "the manifest 'list.csv' does not exist"),
+        (["s3://bucket/photos/", "a.jpg"], "is a list or a remote folder"),
+        (["--manifest", "missing.csv"], "the manifest 'missing.csv' does not exist"),
     ],
 )
 def test_what_is_a_list_and_what_is_not_there_is_said(arguments: list[str], message: str) -> None:

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from zoofleet import Worker
-from zoofleet._cli.devices import DeviceReport
+from zoofleet._terminal.devices import DeviceReport
 from zoofleet.errors import PermissionDeniedError, UnavailableError, UnimplementedError
 from zoofleet.v1 import fleet_pb2
 

@@ -14,8 +14,9 @@ from typer.testing import CliRunner
 
 from zoofleet import Job
 from zoofleet._catalog import ModelName
-from zoofleet._cli import _commands, doctor, jobs, options, reports, top
+from zoofleet._cli import _commands, doctor, jobs, options, top
 from zoofleet._serving.findings import Verdict
+from zoofleet._terminal import job_status as reports
 from zoofleet._terminal.console import job_state
 from zoofleet._wire.status import to_status
 from zoofleet.errors import InvalidArgumentError, NotFoundError, UnknownModelError, WeightsUnavailableError

@@ -14,7 +14,6 @@ from typer.testing import CliRunner
 
 from zoofleet import OutputFormat
 from zoofleet._cli import _commands
-from zoofleet._terminal import console
 from zoofleet._wire.kinds import TaskKind, resolve
 from zoofleet._wire.task_options import OPTIONS, VIDEO_OPTIONS
 from zoofleet.errors import InvalidArgumentError
@@ -109,7 +108,6 @@ def root_command():
 def run(server, data, root_command, tmp_path, monkeypatch):
     """Run a command with flags by name, and return all that it has said."""
     monkeypatch.chdir(tmp_path)
-    console.stderr.cache_clear()
     monkeypatch.setattr("typer.testing._get_command", lambda _: root_command)  # building it takes most of a run
 
     def run(command, kind, flags, *, on_video=False):
@@ -131,8 +129,6 @@ def run(server, data, root_command, tmp_path, monkeypatch):
             arguments += [flag if value is True else f"{flag}={value}" for flag, value in flags.items()]
         server.request = None
         result = CliRunner().invoke(_commands, [*arguments, "-a", server.address], env={"COLUMNS": "300"})
-        console.stdout.cache_clear()  # they hold the runner's streams
-        console.stderr.cache_clear()
         return f"{result.output} {result.exception}"
 
     return run

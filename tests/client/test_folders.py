@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from zoofleet import Classify, ClassifyClip, EstimateFlow
-from zoofleet._cli.inputs import choose
 from zoofleet._client.folders import folder_items
+from zoofleet._runs.inputs import choose
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError
 
 TASKS = [Classify("resnet50")]
@@ -40,7 +40,7 @@ def test_a_task_takes_the_files_of_submit_and_warns_of_other_media(client, serve
     Path("photos/clip.mp4").write_bytes(b"clip.mp4")
     with pytest.warns(UserWarning, match=r"skipped \d (video|image)"):
         client.create_job("photos", [task])
-    chosen = choose(["photos"], "", [task], [], sampled=False).items
+    chosen = choose(["photos"], [task], [], sampled=False).items
     assert sent(server) == {name: tuple(Path(each).read_text() for each in files) for name, files in chosen.items()}
 
 

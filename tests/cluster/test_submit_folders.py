@@ -2,7 +2,6 @@
 
 import csv
 import os
-import re
 import signal
 from pathlib import Path
 from types import SimpleNamespace
@@ -103,7 +102,6 @@ def test_a_resumed_run_follows_changes_to_the_input(fleet, given):
     next(Path("out/annotated").glob(f"*_{Path(third['item']).stem}-*")).unlink()
     _, notes = submit(*command)
     assert "Resuming" in notes and "Starting again" not in notes and "Replac" not in notes
-    Path("out/annotated", re.search(r"also has 1 picture from earlier runs, such as (\S+);", notes)[1]).unlink()
     assert_as_uninterrupted(command)
 
 

@@ -17,6 +17,7 @@ import psutil
 import pytest
 import torch
 from pycocotools.coco import COCO
+from tests.compatibility import releases
 from tests.support import onnx_graphs as graphs
 from tests.support.client.up import WAIT, Up
 from tests.support.colored_photos import photo, save_detector
@@ -24,8 +25,9 @@ from tests.support.s3 import s3  # noqa: F401
 from tests.support.video_files import video
 from tests.support.waiting import block_until
 
+import zoofleet
 from zoofleet import Client, JobState, Task, local_cluster, read_output
-from zoofleet._cli.connection import _listens
+from zoofleet._runs.cluster import _listens
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import IncompleteWarning, UnknownModelError, UnknownWeightsError, ZoofleetError
 
@@ -66,8 +68,8 @@ def processes():
     ]
 
 
-def start(*arguments):
-    command = [sys.executable, "-m", "zoofleet", *arguments]
+def start(*arguments, program=(sys.executable, "-m", "zoofleet")):
+    command = [*program, *arguments]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
@@ -302,3 +304,49 @@ def test_a_worker_that_cannot_start_is_the_commands_error(monkeypatch):
     monkeypatch.setenv("ZOOFLEET_DEVICE", "cuda:63")
     printed = submit(code=1)
     assert "the local cluster did not start" in printed and "available CUDA devices" in printed
+
+
+@pytest.fixture(scope="module")
+def earlier_release(tmp_path_factory):
+    """The start of a command line of 0.6."""
+    tree = releases.build_kernels(releases.extract("0531ce5", tmp_path_factory.mktemp("release") / "tree"))
+    return ["env", *releases.variables(tree), sys.executable, "-m", "zoofleet"]
+
+
+@pytest.mark.parametrize("options", [(), ("--output-format", "delta")])
+def test_a_video_job_that_0_6_has_kept_resumes(earlier_release, options):
+    Path("long.mp4").write_bytes(video("mp4", "libx264", count=2000, options={"preset": "ultrafast"}))
+    arguments = ("submit", "photos", "long.mp4", "-m", "Best Model.onnx", *options)
+    command = start(*arguments, program=earlier_release)
+    block_until(lambda: committed_count() > 2, "no result")
+    stop(command, signal.SIGKILL)
+    assert "Resuming jobs/" in finish(start(*arguments))
+    assert sorted(read_output("out")["frame"].fill_null(-1).to_pylist()) == [-1, -1, *range(2000)]
+    assert not list(Path("data/temporary").glob("*/"))
+
+
+def test_a_folder_that_0_6_has_left_resumes_in_python(earlier_release, site):
+    site.limit = 10
+    command = start(
+        "submit", "--manifest", "urls.txt", "-m", "Best Model.onnx", "--retries", "100", program=earlier_release
+    )
+    block_until(lambda: stored_count() == 10, "no results")
+    stop(command, signal.SIGKILL)
+    site.limit = 60
+    run = zoofleet.submit("urls.txt", "Best Model.onnx")
+    assert (run.skipped_count, run.to_pandas()["item"].nunique()) == (10, 60) and sorted(site.served) == list(range(60))
+
+
+def test_a_kept_job_resumes_with_one_more_file_and_a_running_cluster(tmp_path):
+    Path("long.mp4").write_bytes(video("mp4", "libx264", count=2000, options={"preset": "ultrafast"}))
+    Path("new.mp4").write_bytes(video("mp4", "libx264", count=5))
+    arguments = ("submit", "-m", "Best Model.onnx", "--output-format", "delta", "long.mp4")
+    command = start(*arguments)
+    block_until(committed_count, "no result")
+    stop(command, signal.SIGTERM)
+    up = Up(tmp_path)
+    try:
+        assert "Resuming jobs/" in finish(start(*arguments, "new.mp4", "--priority", "5"))
+    finally:
+        up.stop(signal.SIGTERM)
+    assert read_output("out").num_rows == 2005

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from zoofleet import Classify, ClassifyClip, EstimateFlow
-from zoofleet._cli.inputs import choose
 from zoofleet._media.discovery import FileKind, discover, frame_pairs
+from zoofleet._runs.inputs import choose
 from zoofleet.errors import InvalidMediaError, MediaNotFoundError
 
 JPEG = b"\xff\xd8\xff\xe0"
@@ -85,7 +85,7 @@ def test_an_unreadable_folder_is_a_failure(make):
     make("a.jpg", "locked/b.jpg")
     Path("locked").chmod(0)
     try:
-        found = choose(["."], "", [Classify("resnet18")], [], sampled=False)
+        found = choose(["."], [Classify("resnet18")], [], sampled=False)
     finally:
         Path("locked").chmod(0o700)
     assert found.failures == [("locked", "cannot read locked: Permission denied")]
@@ -102,7 +102,7 @@ def test_paths_without_inputs_say_what_they_hold(make):
     with pytest.raises(InvalidMediaError, match="matches no files"):
         discover(["*.jpg"])
     with pytest.raises(InvalidMediaError, match=r"no images or videos found in '\.'; skipped 2 camera raw files: a"):
-        choose(["."], "", [Classify("resnet18")], [], sampled=False)
+        choose(["."], [Classify("resnet18")], [], sampled=False)
 
 
 def test_frames_pair_in_natural_order_within_a_folder(make):
@@ -127,7 +127,7 @@ def test_processed_plus_skipped_is_found(make, seed):
     make("a/first.jpg", "a/second.jpg", "a/clip.mov")
     total = sum(len(files) for _, _, files in os.walk("."))
     for task in (Classify("resnet18"), EstimateFlow("raft_small"), ClassifyClip("s3d")):
-        found = choose(rng.choice([["."], [".", "a"], ["a", "./"]]), "", [task], [Path("out")], sampled=False)
+        found = choose(rng.choice([["."], [".", "a"], ["a", "./"]]), [task], [Path("out")], sampled=False)
         processed = {path for files in found.items.values() for path in files} | set(found.videos)
         skipped = sum(int(re.match(r"skipped (\d+) \w", line)[1]) for line in found.skipped)
         assert len(processed) + skipped == total

@@ -10,18 +10,17 @@ import numpy as np
 import onnx
 import pytest
 import torch
-import typer
 from tests.support import onnx_graphs as graphs
 
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import Choices, CustomConfig, Preprocessing
 from zoofleet._catalog.file_names import FileName
-from zoofleet._cli.model_arguments import is_source
 from zoofleet._model_files.checkpoints import fetch_checkpoint
 from zoofleet._model_files.identify import identify
 from zoofleet._model_files.onnx_models import Description, fetch_onnx
 from zoofleet._outputs.updates.identity import unversioned
-from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, NotFoundError
+from zoofleet._runs.models import is_source
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, NotFoundError, UsageError
 from zoofleet.models._custom import fit
 
 TIMM = {"input_size": [3, 224, 224], "mean": [0.5] * 3, "std": [0.5] * 3}
@@ -97,9 +96,9 @@ def test_a_name_wins_over_a_folder_and_a_missing_file_is_named(tmp_path):
         (tmp_path / name).mkdir()
     assert [is_source(each) for each in ("resnet18", "./resnet18", "mine", "resnet81")] == [False, True, True, False]
     assert not is_source("resnet18@my.pt")
-    with pytest.raises(typer.BadParameter, match=r"write hf://timm/resnet18\.a1_in1k"):
+    with pytest.raises(UsageError, match=r"write hf://timm/resnet18\.a1_in1k"):
         is_source("timm/resnet18.a1_in1k")
-    with pytest.raises(typer.BadParameter, match=r"no model file or folder 'best\.pt'"):
+    with pytest.raises(UsageError, match=r"no model file or folder 'best\.pt'"):
         is_source("best.pt")
 
 

@@ -7,9 +7,10 @@ import xml.etree.ElementTree as ET
 import pytest
 from tests.support.tools import tool
 
-from zoofleet._cli.options import Format
-from zoofleet._cli.results import copies
 from zoofleet._outputs.json_lines import json_line
+from zoofleet._runs.destination import Destination
+from zoofleet._runs.folders import copies
+from zoofleet._runs.formats import Format
 
 NAMES = ["=1+1.jpg", "=1+1", "+1.jpg", "-2+3", "@SUM(1)", "\t=1", "café 猫.jpg", 'a;=1+1,"b".jpg']
 CELLS = ["'=1+1.jpg", "'=1+1", "'+1.jpg", "'-2+3", "'@SUM(1)", "'\t=1", "café 猫.jpg", 'a;=1+1,"b".jpg']
@@ -19,7 +20,7 @@ OBJECTS = CLASSES | {"task": "detect", "image_size": [10, 20], "boxes": [[1, 2, 
 
 def converted(folder, *records):
     (folder / "results.jsonl").write_text("".join(map(json_line, records)), "utf-8")
-    copies.update(folder, Format.CSV, None, [], "")
+    copies.update(Destination(folder, copy=Format.CSV), None, [], "")
     with (folder / "results.csv").open(encoding="utf-8-sig", newline="") as file:
         return list(csv.reader(file))
 

@@ -10,11 +10,12 @@ from pyarrow import parquet
 from tests.support.s3 import s3
 
 from zoofleet import Detect, Result, errors, read_output
-from zoofleet._cli.options import Format
-from zoofleet._cli.results import copies
 from zoofleet._outputs.base import Layout
 from zoofleet._outputs.records import record_of
 from zoofleet._outputs.registry import FORMATS
+from zoofleet._runs.destination import Destination
+from zoofleet._runs.folders import copies
+from zoofleet._runs.formats import Format
 from zoofleet._values.columns import Column
 from zoofleet.scheduler.outputs.parts import encode_part, with_parts
 from zoofleet.v1 import jobs_pb2
@@ -106,7 +107,7 @@ def test_the_copies_in_an_out_folder_have_the_values(tmp_path):
     frame = {"video": "v", "frame": 0, "pts": 0.0, "results": [{k: v for k, v in record.items() if k != "item"}]}
     (tmp_path / "results.jsonl").write_text(lines(record, frame))
     for form in (Format.PARQUET, Format.COCO):
-        copies.update(tmp_path, form, None, [Detect(model)], "")
+        copies.update(Destination(tmp_path, copy=form), None, [Detect(model)], "")
     found = read_output(tmp_path / "results.parquet", columns=list(VALUES)).to_pydict()
     assert found == {name: [values[2]] * 2 for name, values in VALUES.items()}
     expected = {name: record[name] for name in (*VALUES, "_types")}

@@ -147,7 +147,8 @@ def serve(descriptor: int) -> None:
     import torch  # noqa: F401
     import typer
 
-    import zoofleet._cli.running
+    import zoofleet._cli
+    import zoofleet._runs.running
     import zoofleet._serving.auth.jwts
     import zoofleet.scheduler.server
     import zoofleet.worker.server

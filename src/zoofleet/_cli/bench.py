@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from zoofleet._bench.modes import Arrivals, Mode
-from zoofleet._cli.connection import unreachable, use_existing
+from zoofleet._cli.connection import cluster_of, model_names
 from zoofleet._cli.durations import duration_option
-from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import Address, complete_model, local_path, warn_unused
 from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._portable import WINDOWS
+from zoofleet._runs.cluster import unreachable
 from zoofleet._terminal.console import escape, printable, stderr, stdout, table
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS
@@ -118,7 +118,7 @@ def bench(
     """
     from zoofleet._bench.load import Load
 
-    use_existing(context)
+    cluster_of(context).use_existing()
     (model,) = model_names(context, [model], options)
     (task,) = tasks_of([model], options)
     for name, is_used, reason in (

@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from zoofleet._cli.connection import connect, is_temporary, reach, start_early
-from zoofleet._cli.devices import reporting_devices
-from zoofleet._cli.model_arguments import model_names
+from zoofleet._cli.connection import cluster_of, model_names
 from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._cli.weights import resolved
@@ -126,7 +124,7 @@ def evaluate(
 
     The exit code is 1 if some items failed; the metrics exclude them.
     """
-    start_early(context)
+    cluster_of(context).start_early()
     from zoofleet._evaluate import Evaluation, open_dataset, require_matplotlib, require_task, save_plots
     from zoofleet._wire.kinds import kind_of
 
@@ -189,7 +187,7 @@ def _run(context: typer.Context, dataset: Dataset) -> Evaluation:
 
     total = len(dataset.samples)
     jobs: tuple[str, ...] = ()
-    with connect(reach(context)) as client, reporting_devices(context, [dataset.task]):
+    with cluster_of(context).connect() as client, cluster_of(context).reporting_devices([dataset.task]):
         try:
             with progress() as bars:
                 sending, results = Bar(bars, "Sending", total, "items"), Bar(bars, "Results", total, "results")
@@ -203,7 +201,7 @@ def _run(context: typer.Context, dataset: Dataset) -> Evaluation:
                 return run(client, dataset, show)
         except KeyboardInterrupt:
             stderr().print("\n[yellow]Stopped: nothing was measured.[/]")
-            for name in () if is_temporary(context) else jobs:
+            for name in () if cluster_of(context).is_temporary else jobs:
                 stderr().print(
                     f"{name} is still running; cancel it with [bold]zoofleet jobs cancel {name}[/].", soft_wrap=True
                 )

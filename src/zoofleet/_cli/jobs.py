@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import re
-import sys
 import warnings
-from contextlib import closing
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeAlias
 
 import typer
 
-from zoofleet._cli.connection import connect
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.listing import AsJson, print_json, print_list
-from zoofleet._cli.options import Address, JobName, deadline_at, local_path, resolve_job
-from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
+from zoofleet._cli.options import Address, JobName, deadline_at, local_path, resolve_job, usage_errors, warn_unused
 from zoofleet._cli.signals import interrupted_by_signals
+from zoofleet._runs.cluster import connect
+from zoofleet._runs.formats import Format
+from zoofleet._runs.interrupts import interruptible
 from zoofleet._terminal.console import (
     Bar,
     counted,
@@ -29,9 +29,19 @@ from zoofleet._terminal.console import (
     stdout,
     warn,
 )
+from zoofleet._terminal.job_status import WaitNotices, print_details, print_output, wait_for_output, wait_notice
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet.errors import NotFoundError, UnavailableError
 
 app = typer.Typer(no_args_is_help=True, help="List, watch, collect, pause, change, cancel and delete jobs.")
+
+JobOrOutput: TypeAlias = Annotated[
+    str,
+    typer.Argument(
+        metavar="NAME",
+        help="The path or URI of an output, or a job: [bold]jobs/ID[/], the ID alone, or its first 4 characters.",
+    ),
+]
 
 
 @app.command("list")
@@ -69,33 +79,42 @@ def watch(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
 
     The exit code is 1 if the job failed, was cancelled, or has failed items.
     """
-    notices = WaitNotices()
+    from zoofleet._runs.report import Report
+
+    notices, report = WaitNotices(), Report()
     with connect(address) as client:
         job = client.get_job(name)
         with interruptible(name), progress() as bars:
             bar = Bar(bars, "Results", None, "results", start=job.committed_count)
             for job in client.watch_job(name):
-                bar.show(job.committed_count, total=expected_results(job), errors=job.error_count)
+                bar.show(job.committed_count, total=expected_results(job), errors=job.row_error_count)
                 notices.show(job)
-    done, errors = counted(job.committed_count, "result"), counted(job.error_count, "error")
+            job = wait_for_output(client, name, notices) if job.state.name == "SUCCEEDED" else job
+    done, errors = counted(job.committed_count, "result"), counted(job.row_error_count, "error")
     stdout().print(f"{job.name} {job_state(job)}: {done}, {errors}")
     print_details(job)
     print_output(job)
-    raise typer.Exit(1 if job.error_count or job.state.name != "SUCCEEDED" else 0)
+    report.add_job(job, is_counted=False)
+    raise typer.Exit(report.exit_code)
 
 
 @app.command()
 def results(
-    name: JobName,
+    context: typer.Context,
+    name: JobOrOutput,
     out: Annotated[
         Path | None,
         typer.Option(
             "--out",
             "-o",
             callback=local_path,
-            help="Write results.jsonl and other files to this folder. By default, print the results, "
+            help="Write to this folder, or .csv, .parquet or .jsonl file. By default, print the results, "
             "with label maps and flows summarized.",
         ),
+    ] = None,
+    output_format: Annotated[
+        Literal["jsonl", "csv", "parquet", "coco"] | None,
+        typer.Option(help="The format to print, or to write into a folder. coco needs a job."),
     ] = None,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Wait for further results until the job has finished.")
@@ -109,37 +128,44 @@ def results(
     ] = None,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Print a job's results as JSON Lines, or write them to a folder.
+    """Print the results of a job or an output, or write them to a file or folder.
 
     The results of a job with --skip-done are merged into those in --out. Those
-    of any other job replace them.
+    of any other job replace them. An output needs no cluster, and keeps its
+    label maps and flows.
 
-    With --out, the exit code is 1 if any item failed.
+    The exit code is 1 if any item failed or the job ended early.
     """
-    from zoofleet._cli.results.collect import collect
-    from zoofleet._cli.results.output import ResultWriter
-    from zoofleet._outputs.json_lines import json_line
-    from zoofleet._outputs.records import frame_record, record_of
+    from zoofleet._runs.destination import Destination
+    from zoofleet._runs.exporting import export_output, print_job, save_job
 
-    with connect(address) as client:
-        job = client.get_job(name)
-        if out is None:
-            if job.of_videos:
-                records = (frame_record(each, named=True) for each in client.read_video_results(name, follow=follow))
+    form = Format(output_format) if output_format else None
+    with usage_errors():
+        destination = None if out is None else Destination.local(str(out), form)
+        form = (destination.copy if destination else form) or Format.JSONL
+        if (job := _job_named(context, name)) is None:
+            warn_unused(context, "on an output", "follow", "annotate", "annotate_limit")
+            raise typer.Exit(export_output(name, form, destination).exit_code)
+        with connect(address) as client, interrupted_by_signals():
+            if destination is None:
+                report = print_job(client, job, form, follow=follow)
             else:
-                records = (record_of(each) for each in client.read_results(name, follow=follow))
-            sys.stdout.writelines(map(json_line, records))
-            return
-        pictures = _local_picture if annotate or annotate_limit is not None else None
-        writer = ResultWriter(out, pictures, merges=job.is_second_run, picture_limit=annotate_limit)
-        with interrupted_by_signals(), interruptible(name), closing(writer):
-            is_whole = collect(client, job, writer, follow=follow)
-    raise typer.Exit(0 if is_whole else 1)
+                report = save_job(
+                    client, job, destination, follow=follow, annotate=annotate, annotate_limit=annotate_limit
+                )
+    raise typer.Exit(report.exit_code)
 
 
-def _local_picture(item_id: str) -> Path | None:
-    path = Path(item_id)
-    return path if path.is_file() else None
+def _job_named(context: typer.Context, name: str) -> str | None:
+    """Return the job that an argument names, or None for an output. A folder may be named after its job."""
+    if not re.fullmatch(r"(jobs/)?[0-9a-f]{1,32}", name):
+        return None
+    if not Path(name).exists():
+        return resolve_job(context, name)
+    if not name.isdecimal():  # such as a date
+        with suppress(NotFoundError, UnavailableError), connect(context.params["address"], timeout=1) as client:
+            return client.get_job(resolve_job(context, name)).name
+    return None
 
 
 @app.command()
@@ -203,13 +229,7 @@ def delete(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
 @app.command()
 def counts(
     context: typer.Context,
-    name: Annotated[
-        str,
-        typer.Argument(
-            metavar="NAME",
-            help="The path or URI of an output, or a job: [bold]jobs/ID[/], the ID alone, or its first 4 characters.",
-        ),
-    ],
+    name: JobOrOutput,
     per: Annotated[Literal["minute", "hour", "day"], typer.Option(help="The length of periods.")] = "hour",
     time_zone: Annotated[
         str, typer.Option(metavar="ZONE", help="An IANA name such as Europe/Berlin. This machine's by default.")
@@ -225,27 +245,27 @@ def counts(
     """
     from zoofleet import read_counts
     from zoofleet._cli.count_history import print_rows
+    from zoofleet._runs.collecting import ended_job
+    from zoofleet._runs.report import Report
     from zoofleet._wire.time_zones import local_time_zone
 
     if as_csv and as_json:
         raise typer.BadParameter("use only one of --csv and --json")
     zone = time_zone or local_time_zone()
-    # A folder may be named after its job, which then is meant, or after a date.
-    is_job = re.fullmatch(r"(jobs/)?[0-9a-f]{4,32}", name) and not (name.isdecimal() and Path(name).is_dir())
-    job = None
+    job, report = _job_named(context, name), Report()
     with warnings.catch_warnings(record=True, action="always", category=UserWarning) as notes:
-        if is_job:
-            name = resolve_job(context, name)
+        if job:
             with connect(address) as client:
-                history, job = client.get_job_counts(name, per=per, time_zone=zone), client.get_job(name)
+                history = client.get_job_counts(job, per=per, time_zone=zone)
+                report.add_job(ended_job(client, job), is_counted=False)
         else:
             history = read_counts(name, per=per, time_zone=zone)
-    if is_job or as_csv or as_json or history.periods[0].regions:
+    if job or as_csv or as_json or history.periods[0].regions:
         print_rows(history, zone, by_category=by_category, as_csv=as_csv, as_json=as_json)
     else:
         stdout().print("No object crossed a line or entered a zone.")
     for note in dict.fromkeys(str(each.message) for each in notes):
         warn(note)
-    if job and (job.error_count or job.state.name != "SUCCEEDED"):
-        warn(f"the counts are incomplete; see 'zoofleet jobs show {job.name}'")
-        raise typer.Exit(1)
+    if report.exit_code:
+        warn(f"the counts are incomplete; see 'zoofleet jobs show {job}'")
+    raise typer.Exit(report.exit_code)

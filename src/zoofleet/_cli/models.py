@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import typer
 
-from zoofleet._cli.connection import connect, reach, use_existing
+from zoofleet._cli.connection import cluster_of, model_name
 from zoofleet._cli.listing import AsJson, fields_of, print_json, print_list
-from zoofleet._cli.model_arguments import model_name
 from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.weights import Tenant, add, custom_weights, export, print_weights, quantize, remove
 from zoofleet._kinds import KINDS
+from zoofleet._runs.cluster import connect
 from zoofleet._terminal.console import escape, fail, gib, stdout, table
 from zoofleet._terminal.transfers import download_bars
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -187,7 +187,7 @@ def show(
         return
     model = _catalog.ModelName.parse(name if at else f"{builder}@{_catalog.RANDOM}")
     if model.is_custom:
-        with connect(reach(context)) as client:
+        with cluster_of(context).connect() as client:
             custom = client.get_weights(name, tenant=tenant)
         if as_json:
             print_json(_described_custom(custom))
@@ -365,7 +365,7 @@ def load(
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Load a model into a worker's memory."""
-    use_existing(context)
+    cluster_of(context).use_existing()
     name = model_name(context, name)
     with connect(address) as client:
         loaded = client.load_model(name, worker=worker, pin=pin)
@@ -385,7 +385,7 @@ def unload(
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Unload a model from workers."""
-    use_existing(context)
+    cluster_of(context).use_existing()
     name = model_name(context, name)
     with connect(address) as client:
         freed = client.unload_model(name, worker=worker)
@@ -401,7 +401,7 @@ def pin(
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Pin a loaded model so that the worker never evicts it."""
-    use_existing(context)
+    cluster_of(context).use_existing()
     name = model_name(context, name)
     with connect(address) as client:
         loaded = client.pin_model(name, worker=worker, pinned=not unpin)

@@ -7,20 +7,20 @@ have lines that fit a terminal of 80 columns.
 from __future__ import annotations
 
 import re
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
-from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, TypeAlias
 
 import typer
 
-from zoofleet._cli.connection import connect
+from zoofleet._runs.cluster import connect
 from zoofleet._terminal.console import warn
 from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.names import job_name
 from zoofleet._wire.units import parse_duration
-from zoofleet.errors import InvalidArgumentError, NotFoundError
+from zoofleet.errors import InvalidArgumentError, NotFoundError, UsageError
 
 Address: TypeAlias = Annotated[
     str,
@@ -34,16 +34,6 @@ Address: TypeAlias = Annotated[
         is_eager=True,  # parsed before `JobName`, which needs it
     ),
 ]
-
-
-class Format(Enum):
-    """The values of `--output-format`: the members of `OutputFormat`, and CSV, which only the command writes."""
-
-    JSONL = "jsonl"
-    CSV = "csv"
-    PARQUET = "parquet"
-    COCO = "coco"
-    DELTA = "delta"
 
 
 def complete_model(incomplete: str) -> list[str]:
@@ -66,6 +56,15 @@ Models: TypeAlias = Annotated[
     ),
 ]
 Pool: TypeAlias = Annotated[str, typer.Option(metavar="NAME", help="Run only on workers of this pool.")]
+
+
+@contextmanager
+def usage_errors() -> Iterator[None]:
+    """Report a `UsageError` with the command's usage and exit code 2."""
+    try:
+        yield
+    except UsageError as error:
+        raise typer.BadParameter(str(error)) from None
 
 
 def given_flags(context: typer.Context, *names: str) -> list[str]:

@@ -12,16 +12,17 @@ from typing import Annotated, Any, Final, TypeAlias
 import typer
 
 from zoofleet._cli import options as shared
-from zoofleet._cli.connection import connect, use_existing
+from zoofleet._cli.connection import cluster_of, model_names
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.event_pictures import Pictures, picture_table
 from zoofleet._cli.listing import AsJson, print_fields, print_json, print_list
-from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import local_path
 from zoofleet._cli.stream_views import describe, record_lines, stream_table
 from zoofleet._cli.tasks import in_videos, takes_task_options, tasks_of
+from zoofleet._runs.cluster import connect
 from zoofleet._terminal.console import counted, escape, printable, stderr, stdout
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet._wire.locations import to_uri
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 from zoofleet.errors import InvalidArgumentError, UnimplementedError, ZoofleetError
 
@@ -111,7 +112,7 @@ def add(
     from zoofleet import OutputFormat, StreamOutput, StreamPictures, Webhook
 
     if context.obj is None:  # a file names its models
-        use_existing(context)
+        cluster_of(context).use_existing()
         model = model_names(context, model, options)
     tasks = in_videos(tasks_of(model, options), options)
     if not webhook and context.obj is None:  # a file may have a default secret for its cameras with a webhook
@@ -121,7 +122,7 @@ def add(
     output = None
     if output_uri:
         output_as = OutputFormat[(output_format or _Format.JSONL).name]
-        output = StreamOutput(shared.to_uri(output_uri), output_as, _timedelta(roll_interval))
+        output = StreamOutput(to_uri(output_uri), output_as, _timedelta(roll_interval))
     elif output_format or roll_interval is not None:
         raise typer.BadParameter("--output-format and --roll-interval require --output-uri")
     settings: dict[str, Any] = {

@@ -4,22 +4,28 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from zoofleet._cli.connection import connect, reach, start_early, temporary_of
-from zoofleet._cli.devices import reporting_devices
-from zoofleet._cli.model_arguments import model_names
-from zoofleet._cli.options import Address, Format, Models, Pool, deadline_at, warn_unused
-from zoofleet._cli.results.video_jobs import recording_of
+from zoofleet._cli.connection import cluster_of, model_names
+from zoofleet._cli.options import Address, Models, Pool, deadline_at, given_flags, usage_errors, warn_unused
+from zoofleet._cli.recordings import recording_of
 from zoofleet._cli.signals import interrupted_by_signals
-from zoofleet._cli.tasks import given_of, in_videos, print_threshold, takes_task_options, tasks_of
-from zoofleet._portable import path_of
-from zoofleet._terminal.console import escape, stderr, stdout, warn
+from zoofleet._cli.tasks import given_of, in_videos, takes_task_options, tasks_of
+from zoofleet._runs.formats import Format
+from zoofleet._runs.identity import RunIdentity, digest
 from zoofleet._wire.address import DEFAULT_ADDRESS
-from zoofleet._wire.locations import to_uri
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
+
+if TYPE_CHECKING:
+    from zoofleet._runs.submission import Request
+
+_NOT_OF_TASKS: Final = (
+    *("paths", "manifest", "out", "output_uri", "output_format", "annotate", "annotate_limit"),
+    *("priority", "deadline", "max_error_share", "retries", "address"),
+)
+"""Parameters that do not change the result of an item."""
 
 
 @takes_task_options((*TASK_OPTIONS, *VIDEO_OPTIONS))
@@ -27,7 +33,10 @@ def submit(
     context: typer.Context,
     model: Models,
     paths: Annotated[
-        list[str] | None, typer.Argument(metavar="PATH", help="Files, folders (with their subfolders) or globs.")
+        list[str] | None,
+        typer.Argument(
+            metavar="PATH", help="Files, folders (with their subfolders), globs and URLs; or one list, shard or bucket."
+        ),
     ] = None,
     manifest: Annotated[
         str,
@@ -61,7 +70,10 @@ def submit(
     out: Annotated[
         str,
         typer.Option(
-            "--out", "-o", metavar="FOLDER|URI", help="A folder, or a bucket such as s3://bucket/out, for the results."
+            "--out",
+            "-o",
+            metavar="PATH|URI",
+            help="A folder, a .csv, .parquet or .jsonl file, or a bucket such as s3://bucket/out.",
         ),
     ] = "out",
     skip_done: Annotated[
@@ -117,7 +129,8 @@ def submit(
         bool | None,
         typer.Option(
             "--annotate/--no-annotate",
-            help="Draw the results on images and videos. By default, on images only, and not with --embed.",
+            help="Draw the results on images and videos. By default, on images only, and not with --embed or "
+            "if --out is a file.",
         ),
     ] = None,
     annotate_limit: Annotated[
@@ -198,83 +211,69 @@ def submit(
     interrupted run into a local folder or a Delta table, repeat the command.
     """
     context.with_resource(interrupted_by_signals())  # before a temporary cluster, so that it outlasts that
-    start_early(context)
+    cluster = cluster_of(context, identity := _identity(context))
+    cluster.start_early()
     from zoofleet import Manifest
-    from zoofleet._cli.delta_output import with_prune_scope
-    from zoofleet._cli.inputs import are_clips, choose
-    from zoofleet._cli.output_models import named_for_output
-    from zoofleet._cli.results.copies import can_write
-    from zoofleet._cli.results.destination import Destination
-    from zoofleet._cli.running import run_submission
-    from zoofleet._cli.submission import JobOptions, Submission
-    from zoofleet._client.skip_done import AnnotatedOutput, local_outputs
-    from zoofleet._outputs.updates.merged_results import is_among
+    from zoofleet._runs.destination import Destination
+    from zoofleet._runs.inputs import manifest_among, manifest_uri
+    from zoofleet._runs.running import run
+    from zoofleet._runs.submission import Request
 
-    if prune_all and not manifest:
-        raise typer.BadParameter("--prune-all needs --manifest")
-    if not manifest and (columns or image_column or member_suffix):
-        raise typer.BadParameter("--column, --image-column and --member-suffix need --manifest")
-    destination = Destination.of(context)
-    folder = destination.folder
+    if bool(paths) == bool(manifest):
+        raise typer.BadParameter("pass either files or --manifest")
     recording = recording_of(start_time, since, until, time_zone, layout, joined=one_recording)
-    tasks = tasks_of(model_names(context, model, options), options)
-    if not can_write(destination.copy, tasks):
-        destination = replace(destination, copy=None)
-    ends_at = deadline_at(deadline) if deadline else None
-    earlier = [path for each in skip_done or () for path in local_outputs(str(_local_path(each)))]
-    merges = is_among(folder, earlier)
-    tasks = named_for_output(context, tasks, destination, merges=merges)
-    outputs = [folder, *earlier, *([_local_path(output_uri)] if output_uri else [])]
-    found = choose(paths or (), manifest, tasks, outputs, sampled=bool(recording or given_of(options, VIDEO_OPTIONS)))
-    if found.manifest_has_videos and annotate:
-        raise typer.BadParameter("--annotate is for videos on this machine")
-    video_tasks = tuple(replace(task, recording=recording) for task in in_videos(tasks, options))
-    if (since or until) and merges and not destination.is_table:
-        warn(
-            "each video in the time range replaces all of its earlier results in the output, also those outside the "
-            "range; to keep them, use --output-format delta"
+    sampled = bool(recording or given_of(options, VIDEO_OPTIONS))
+    form = output_format if given_flags(context, "output_format") else None
+    with usage_errors():
+        manifest = manifest or manifest_among(paths or (), sampled=sampled)
+        if prune_all and not manifest:
+            raise typer.BadParameter("--prune-all needs --manifest")
+        if not manifest and (columns or image_column or member_suffix):
+            raise typer.BadParameter("--column, --image-column and --member-suffix need --manifest")
+        listed = Manifest(manifest_uri(manifest), (), columns or (), image_column, member_suffix) if manifest else None
+        destination = Destination.of(
+            out, form, address, output_uri=output_uri, detach=detach, prune=prune, prune_all=prune_all
         )
-    output = destination.output
-    if output is not None and (prune or prune_all) and paths:
-        output = with_prune_scope(output, paths, found)
-
-    by_default = annotate_limit is not None or not options["embed"]
-    draws = (by_default if annotate is None else annotate) and not are_clips(tasks)
-    done: list[str | AnnotatedOutput] = [*(skip_done or ())]
-    if destination.is_written_here:
-        if not draws:
-            warn_unused(context, "when no images are annotated", "annotate_limit")
-        elif annotate and annotate_limit is None and merges and not manifest:
-            done.append(AnnotatedOutput(folder))
-
-    submission = Submission(
-        files=found,
-        manifest=Manifest(to_uri(manifest), (), columns or (), image_column, member_suffix) if manifest else None,
-        tasks=tuple(tasks),
-        video_tasks=video_tasks,
-        options=JobOptions(
-            tenant=tenant,
+        tasks = in_videos(tasks_of(model_names(context, model, options), options), options)
+        request = Request(
+            identity=identity,
+            inputs=listed or paths or (),
+            models=model,
+            tasks=[replace(task, recording=recording) for task in tasks],
+            destination=destination,
+            sampled=sampled,
+            skip_done=skip_done or (),
+            annotate=annotate,
+            annotate_limit=annotate_limit,
             priority=priority,
-            output=output,
-            deadline=ends_at,
+            deadline=deadline_at(deadline) if deadline else None,
             max_error_share=max_error_share,
-            max_item_retries=retries,
-            skip_done=tuple(done),
-        ),
-        destination=destination,
-        merges=merges,
-        annotates_images=draws,
-        annotates_videos=bool(annotate),
-        annotate_limit=annotate_limit,
-        detach=detach,
+            retries=retries,
+            detach=detach,
+        )
+        _warn_of_unused_options(context, request)
+        raise typer.Exit(run(cluster, request).exit_code)
+
+
+def _identity(context: typer.Context) -> RunIdentity:
+    given = context.params
+    tasks = sorted((name, value) for name, value in given.items() if name not in _NOT_OF_TASKS and value is not None)
+    return RunIdentity.of(
+        given["paths"] or [given["manifest"]],
+        given["output_uri"] or given["out"],
+        (tasks, Format(given["output_format"]) is Format.DELTA),
+        old_label=digest(Path.cwd(), context.info_name, sorted(given.items())),
     )
-    with connect(reach(context), pool=pool) as client, reporting_devices(context, tasks):
-        print_threshold(video_tasks)
-        succeeded = run_submission(client, submission, temporary_of(context))
-    for line in found.skipped:
-        (stderr() if detach else stdout()).print(escape(line), soft_wrap=True)
-    raise typer.Exit(0 if succeeded else 1)
 
 
-def _local_path(text: str) -> Path:
-    return Path(path_of(text)).expanduser()
+def _warn_of_unused_options(context: typer.Context, request: Request) -> None:
+    drawing = ["annotate_limit", "annotate"] if request.annotate else ["annotate_limit"]
+    if context.params["output_uri"]:
+        warn_unused(context, "with --output-uri", "out", *drawing)
+    elif request.destination.output is not None:
+        warn_unused(context, "when the scheduler writes the results", *drawing)
+    elif request.detach:
+        warn_unused(context, "with --detach; pass a URI as --out, or use --output-uri", "out", "output_format")
+        warn_unused(context, "with --detach", *drawing)
+    elif not request.annotates_images:
+        warn_unused(context, "when no images are annotated", "annotate_limit")

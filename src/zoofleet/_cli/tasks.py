@@ -11,13 +11,13 @@ import typer
 from zoofleet._cli.options import complete_model
 from zoofleet._cli.settings import with_options
 from zoofleet._kinds import KINDS
-from zoofleet._terminal.console import stderr, warn
+from zoofleet._terminal.console import warn
 from zoofleet._wire import task_options
 from zoofleet._wire.task_options import FRAME_RULES, OPTIONS, PRECISION, TASK_OPTIONS, VIDEO_OPTIONS, Option
 from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:
-    from zoofleet import Line, Task, VideoTask, Zone
+    from zoofleet import Task, VideoTask
 
 _F = TypeVar("_F", bound=Callable[..., None])
 
@@ -74,21 +74,6 @@ def tasks_of(models: Sequence[str], values: Mapping[str, Any]) -> list[Task]:
     return tasks
 
 
-def print_threshold(tasks: Sequence[VideoTask]) -> None:
-    """Print the score below which detectors drop objects, if there is a detector."""
-    from zoofleet import Detect
-    from zoofleet._wire.kinds import resolve
-
-    task = next((each.task for each in tasks if isinstance(each.task, Detect)), None)
-    if task is not None:
-        threshold = resolve(task.to_proto())[0].detect.score_threshold
-        yolo = "; Ultralytics uses 0.25" if task.model.startswith("onnx_") else ""
-        hint = f" (change it with --score-threshold{yolo})" if task.score_threshold is None else ""
-        if any(each.track for each in tasks):
-            hint += ". Tracked objects are also kept at lower scores."
-        stderr().print(f"[dim]Score threshold: {threshold:g}{hint}[/]", soft_wrap=True)
-
-
 def in_videos(tasks: Sequence[Task], values: Mapping[str, Any]) -> list[VideoTask]:
     """Return tasks with what each does in a video, from a command's `**options`.
 
@@ -115,8 +100,3 @@ def in_videos(tasks: Sequence[Task], values: Mapping[str, Any]) -> list[VideoTas
     except (ZoofleetError, ValueError) as error:
         raise typer.BadParameter(str(error)) from None
     return sampled
-
-
-def regions_of(tasks: Sequence[VideoTask]) -> list[Line | Zone]:
-    """Return the lines and zones that `in_videos` has given to the detectors."""
-    return next(([*task.lines, *task.zones] for task in tasks if task.track), [])

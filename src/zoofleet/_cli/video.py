@@ -10,10 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from zoofleet._cli.connection import connect, reach, start_early
-from zoofleet._cli.devices import reporting_devices
+from zoofleet._cli.connection import cluster_of, model_names
 from zoofleet._cli.durations import duration_option
-from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import (
     Address,
     Models,
@@ -21,10 +19,9 @@ from zoofleet._cli.options import (
     local_path,
     warn_unused,
 )
-from zoofleet._cli.results.annotated_video import AnnotatedVideo
-from zoofleet._cli.tasks import in_videos, print_threshold, regions_of, takes_task_options, tasks_of
+from zoofleet._cli.tasks import in_videos, takes_task_options, tasks_of
 from zoofleet._cli.weights import resolved
-from zoofleet._terminal.console import Bar, escape, progress, stdout, warn
+from zoofleet._terminal.console import Bar, counted, escape, progress, stdout, warn
 from zoofleet._terminal.counts import Totals
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
@@ -32,8 +29,8 @@ from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:
     from zoofleet import VideoInfo, VideoTask
-    from zoofleet._cli.results.video_results import SourceNames
     from zoofleet._client.video_analysis import VideoSource
+    from zoofleet._runs.folders.video_results import SourceNames
 
 
 @takes_task_options((*TASK_OPTIONS, *VIDEO_OPTIONS))
@@ -79,12 +76,15 @@ def video(
     Live sources append to NAME.jsonl, report latency and dropped frames, and
     only summarize label maps and flows. If another camera already uses NAME,
     the host, path and a hash are used instead.
+
+    The exit code is 1 if any frame failed or the video is damaged.
     """
-    start_early(context)
+    cluster_of(context).start_early()
     from zoofleet import EstimateFlow, Segment
-    from zoofleet._cli.results.answers import Answers
-    from zoofleet._cli.results.video_results import FrameFiles, open_results
-    from zoofleet._outputs.records import frame_record
+    from zoofleet._runs.folders.annotated_video import AnnotatedVideo, regions_of
+    from zoofleet._runs.folders.video_results import FrameWriter, open_results, with_damage
+    from zoofleet._runs.report import Report
+    from zoofleet._terminal.answers import Answers, print_threshold
 
     video, names = _opened(source)
     live = live or source.lower().startswith(("rtsp://", "rtsps://"))
@@ -99,7 +99,7 @@ def video(
         warn_unused(context, "on a live source, a URI or a pipe", "annotate")
     with ExitStack() as stack:
         records = stack.enter_context(open_results(out, names, live=live))
-        record_of = frame_record if live else FrameFiles(records).save  # an endless source would fill the disk
+        writer = FrameWriter(records, names, live=live)
         picture = records.path.with_suffix(".mp4")
         panels = None
         if file is not None and annotate and not live:
@@ -109,40 +109,45 @@ def video(
             panels = stack.enter_context(
                 closing(AnnotatedVideo(file, picture, models, regions_of(tasks), tasks[0].video_stream))
             )
-        client = stack.enter_context(connect(reach(context), pool=pool))
-        stack.enter_context(reporting_devices(context, [each.task for each in tasks]))
+        client = stack.enter_context(cluster_of(context).connect())
+        stack.enter_context(cluster_of(context).reporting_devices([each.task for each in tasks], decodes_video=True))
         print_threshold(tasks)
         bar = Bar(stack.enter_context(progress()), "Analyzed", None, "s of video")
         duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)
-        reached, totals, answers = 0.0, Totals(), Answers()
-        for count, frame in enumerate(analysis):
+        reached, totals, answers, report = 0.0, Totals(), Answers(), Report()
+        for count, frame in enumerate(with_damage(analysis)):
             if not count and analysis.info and analysis.info.warning:
                 warn(analysis.info.warning)
-            record = record_of(frame)
-            records.write(record | ({"source": names.source} if names.source else {}))
-            for result in record["results"]:
+            report.add_frame(frame, names.short)
+            for result in writer.write(frame)["results"]:
                 answers.add(result)
-            if panels is not None:
+            if panels is not None and not records.has_earlier and analysis.summary is None:
                 panels.add(frame)
             totals.add(frame)
             reached = frame.pts
             total = _seconds_to_come(analysis.info, duration, tasks[0], max_frames) if analysis.info else 0.0
             bar.show(round(reached), total=round(max(total, reached)) if total and not live else None)
         bar.show(round(reached), total=round(reached))
+        writer.finish()
+        report.kept_earlier = records.has_earlier and not live
+    report.print_failures()
     if analysis.summary is not None:
         frames = f"{analysis.summary.analyzed_frame_count} of {analysis.summary.decoded_frame_count} frames"
         dropped = f", {analysis.summary.dropped_frame_count} dropped" if live else ""
         written = f"{records.path}, {picture}" if panels else records.path
-        stdout().print(escape(f"{names.short}: {frames}{dropped} → {written}"), soft_wrap=True)
+        errors = f", {counted(report.error_count, 'error')}" if report.error_count else ""
+        target = f"; kept the earlier results in {records.path}" if report.kept_earlier else f" → {written}"
+        stdout().print(escape(f"{names.short}: {frames}{dropped}{errors}{target}"), soft_wrap=True)
     totals.print()
     answers.print()
+    raise typer.Exit(report.exit_code)
 
 
 def _opened(source: str) -> tuple[VideoSource, SourceNames]:
     """Return the video that the command's argument names, and the names for its output files."""
     from zoofleet import Uri
-    from zoofleet._cli.results.video_results import SourceNames
+    from zoofleet._runs.folders.video_results import SourceNames
 
     if source == "-":
         return sys.stdin.buffer, SourceNames("video", "video-stdin")

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
-from zoofleet._cli.connection import connect, reach
-from zoofleet._cli.model_arguments import is_source, model_name
+from zoofleet._cli.connection import cluster_of, model_name
 from zoofleet._cli.options import Address, given_flags, local_path
 from zoofleet._kinds import KINDS
+from zoofleet._runs.models import is_source
 from zoofleet._terminal.console import escape, gib, stderr, stdout
 from zoofleet._terminal.transfers import Stages, download_bars
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -169,7 +169,7 @@ def add(
             raise typer.BadParameter(f"{name} needs a FILE: zoofleet models add {name} FILE")
         if flags := given_flags(context, *context.params.keys() - {"name", "tenant", "address"}):
             raise typer.BadParameter(f"{flags[0]} needs a name: zoofleet models add BUILDER@NAME FILE {flags[0]} …")
-        with connect(reach(context)) as client, download_bars() as bars:
+        with cluster_of(context).connect() as client, download_bars() as bars:
             added = client.add_model(name, tenant=tenant, on_progress=Stages(bars).show)
         print_weights(added)
         return
@@ -191,7 +191,7 @@ def add(
     if not all(each.is_integer() for each in shape):
         raise typer.BadParameter(f"--keypoint-shape is {keypoint_shape!r}; accepted: two integers, such as 17,3")
     recipe = OnnxRecipe(outputs, _words(output_names), embedding_name, tuple(map(int, shape)))
-    with connect(reach(context)) as client, download_bars() as bars:
+    with cluster_of(context).connect() as client, download_bars() as bars:
         weights = client.add_weights(
             name,
             source,
@@ -253,7 +253,7 @@ def quantize(
     for line in found.skipped():
         stderr().print(escape(line), soft_wrap=True)
     model = model_name(context, model)
-    with connect(reach(context)) as client, download_bars() as bars:
+    with cluster_of(context).connect() as client, download_bars() as bars:
         stages = Stages(bars, converting="Calibrating and comparing, which may take minutes")
         weights = client.quantize_model(model, new_name, images, tenant=tenant, on_progress=stages.show)
     print_weights(weights)
@@ -261,7 +261,7 @@ def quantize(
 
 def remove(context: typer.Context, name: _Name, tenant: Tenant = "", address: Address = DEFAULT_ADDRESS) -> None:
     """Remove custom weights. Unfinished jobs keep using them."""
-    with connect(reach(context)) as client:
+    with cluster_of(context).connect() as client:
         client.remove_weights(name, tenant=tenant)
     stdout().print(f"Removed {escape(name)}")
 
@@ -283,7 +283,7 @@ def custom_weights(context: typer.Context, tenant: str) -> list[CustomWeights]:
 
     from zoofleet import AsyncClient
 
-    address = reach(context, for_listing=True)
+    address = cluster_of(context).reach(for_listing=True)
 
     async def read() -> list[CustomWeights]:
         async with asyncio.timeout(_LIST_SECONDS), AsyncClient(address, retry_timeout=0) as client:
@@ -304,7 +304,7 @@ def resolved(context: typer.Context, name: str) -> ModelName:
 
     if not (model := ModelName.parse(name)).is_custom:
         return model
-    with connect(reach(context)) as client:
+    with cluster_of(context).connect() as client:
         return described(client.get_weights(name))
 
 

@@ -288,6 +288,11 @@ class Client:
     drain_worker = _blocking(AsyncClient.drain_worker)
 
 
+def pool_of(client: Client) -> str:
+    """Return a client's worker pool."""
+    return client._client._pool
+
+
 def result_batches(client: Client, name: str, *, follow: bool) -> Iterator[list[vision_pb2.Result]]:
     """Return the messages behind `Client.read_results` in batches, which saves two thread switches per result."""
     return _iterate(client._client._read_batches(name, follow=follow))

@@ -319,7 +319,7 @@ class JobsCalls(Connection):
             UnavailableError: the server cannot be reached.
         """
         limits = await self._call(self._jobs.GetUploadLimits, jobs_pb2.GetUploadLimitsRequest())
-        return UploadLimits(limits.max_item_bytes, limits.reads_local_files)
+        return UploadLimits(limits.max_item_bytes, limits.reads_local_files, limits.feature_level)
 
     async def get_job(self, name: str) -> Job:
         """Return a job in its present state.

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar, overload
 
 from zoofleet._client.incomplete import collected_warnings, warn_incomplete
 from zoofleet._outputs.delta.log_copy import Lister, Opener
+from zoofleet._outputs.updates.earlier_outputs import folder_of_file
 from zoofleet._portable import path_of, slashed
 from zoofleet._tracking.periods import Calendar, interval_of
 from zoofleet._values.count_history import CountHistory
@@ -43,7 +44,7 @@ def read_output(
     `IncompleteWarning` and returns the rows so far.
 
     Args:
-        uri: the path or URI (`file:`, `s3:`, `gs:`, `az:`) of a job's output in any format, a command's `--out` folder,
+        uri: the path or URI (`file:`, `s3:`, `gs:`, `az:`) of a job's output in any format, a run's `--out`,
             a camera stream's output, or a single `.jsonl` or `.parquet` file of results. Buckets are read with the
             credentials of this process.
         columns: the columns to read. None for all.
@@ -55,13 +56,11 @@ def read_output(
         FailedPreconditionError: a package is not installed, or the output needs a newer version of Zoofleet.
         PermissionDeniedError, UnavailableError: the files cannot be read.
     """
-    if find_spec("pyarrow") is None:
-        raise FailedPreconditionError("read_output requires pyarrow: run pip install '.[parquet]' in a clone")
     if as_pandas and find_spec("pandas") is None:
         raise FailedPreconditionError("pandas is not installed: run pip install pandas")
     if isinstance(columns, str) or (columns is not None and not columns):
         raise InvalidArgumentError(f"columns is {columns!r}; accepted: a list of one or more names, or None")
-    table = _read(uri, columns, lambda reader, name: reader.file(name) if name else reader.folder())
+    table = with_reader(uri, columns, lambda reader, name: reader.file(name) if name else reader.folder())
     return _to_pandas(table) if as_pandas else table
 
 
@@ -90,7 +89,7 @@ def read_counts(
         raise FailedPreconditionError("counting an output requires pyarrow: run pip install '.[parquet]' in a clone")
     from zoofleet._tracking.stored_counts import COLUMNS, stored_counts
 
-    return _read(uri, COLUMNS, lambda reader, name: stored_counts(lambda: reader.scan(name), calendar))
+    return with_reader(uri, COLUMNS, lambda reader, name: stored_counts(lambda: reader.scan(name), calendar))
 
 
 def video_outcomes(uri: str, jobs: Collection[str]) -> list[dict[str, Any]]:
@@ -106,14 +105,20 @@ def video_outcomes(uri: str, jobs: Collection[str]) -> list[dict[str, Any]]:
         return [row for rows in reader.scan(name) for row in rows.filter(is_wanted).to_pylist()]
 
     with collected_warnings():  # the caller has the jobs
-        return _read(uri, ("video", "source", "error", "_job"), read)
+        return with_reader(uri, ("video", "source", "error", "_job"), read)
 
 
-def _read(uri: str | os.PathLike[str], columns: Sequence[str] | None, read: Callable[[OutputReader, str], _T]) -> _T:
+def with_reader(
+    uri: str | os.PathLike[str], columns: Sequence[str] | None, read: Callable[[OutputReader, str], _T]
+) -> _T:
     """Call `read` with the reader of an output's folder, and the output's name in it if it is a single file."""
+    if find_spec("pyarrow") is None:
+        raise FailedPreconditionError("reading an output requires pyarrow: run pip install '.[parquet]' in a clone")
     from zoofleet._outputs.output_tables import OutputReader
 
     location = path_of(os.fspath(uri))
+    if location.lower().endswith(".csv") and (beside := folder_of_file(Path(location).expanduser())).is_dir():
+        location = str(beside)  # a CSV has only some of the columns
     files, location = _in_bucket if "://" in location else _on_disk, location.rstrip("/") or "/"
     try:
         try:

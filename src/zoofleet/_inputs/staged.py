@@ -10,7 +10,7 @@ from google.rpc import status_pb2
 from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
 from zoofleet._wire.limits import item_too_large
 from zoofleet._wire.splice import bytes_field, find_field, string_field
-from zoofleet._wire.status import to_status
+from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
 
@@ -90,9 +90,12 @@ class StagedItem:
             source = _source_field(item_id, item.source) if item.HasField("source") else b""
             item.ClearField("source")
             data = item.SerializeToString(deterministic=True)
-            if len(data) <= max_bytes and not item.oversized_bytes:
+            if len(data) > max_bytes or item.oversized_bytes:
+                status = to_status(item_too_large(item.oversized_bytes or len(data), max_bytes))
+            elif item.HasField("read_error"):
+                status = to_status(from_status(item.read_error))
+            else:
                 return cls(item_id, data + source, source_bytes=len(source))
-            status = to_status(item_too_large(item.oversized_bytes or len(data), max_bytes))
             return cls(item_id, b"", status.SerializeToString(deterministic=True) + source, source_bytes=len(source))
         values = bytes_field(vision_pb2.Item.SOURCE_FIELD_NUMBER, columns) if columns else b""
         return cls(item_id, b"", to_status(item).SerializeToString(deterministic=True) + values)

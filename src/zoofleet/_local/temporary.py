@@ -9,6 +9,7 @@ import subprocess
 import tempfile
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from importlib.util import find_spec
@@ -20,7 +21,7 @@ from zoofleet._local import child
 from zoofleet._portable import require_linux
 from zoofleet.errors import FailedPreconditionError, UnavailableError
 
-__all__ = ["READY", "SCHEDULER_READY", "TemporaryCluster", "check_installed"]
+__all__ = ["READY", "SCHEDULER_READY", "TemporaryCluster", "check_installed", "kept_labels"]
 
 READY: Final = "ready"
 SCHEDULER_READY: Final = "scheduler-ready"
@@ -30,7 +31,7 @@ _LOG: Final = "temporary.log"
 _SHOWN_LINES: Final = 8
 
 _KEPT: Final = "kept"
-"""A file with the key of a cluster whose directory outlives it."""
+"""A file with the label of a cluster whose directory outlives it."""
 
 _KEPT_SECONDS: Final = 7 * 86400
 _STOP_SECONDS: Final = 10.0
@@ -55,28 +56,37 @@ def check_installed() -> None:
         raise FailedPreconditionError("a local cluster needs more packages; run pip install '.[up]', or set --address")
 
 
+def kept_labels() -> list[str]:
+    """Return the labels of the clusters that have kept their jobs."""
+    from zoofleet._local.data_dir import default_data_dir
+
+    try:
+        return list(filter(None, map(_label_of, (default_data_dir() / "temporary").iterdir())))
+    except OSError:
+        return []
+
+
 class TemporaryCluster:
     """A cluster that starts in the background, and runs until `close` or the end of this process.
 
     Its log is kept in the data directory.
 
     Args:
-        key: identifies the command. If a cluster with this key has kept its jobs, this one continues them.
+        continues: given the label of a cluster that has kept its jobs, returns whether this one continues them.
 
     Raises:
         FailedPreconditionError: this installation cannot run a cluster, or the data directory is unusable.
     """
 
-    def __init__(self, key: str = "") -> None:
+    def __init__(self, continues: Callable[[str], bool] = lambda _: False) -> None:
         check_installed()
         from zoofleet._local.data_dir import default_data_dir
 
-        self._key = key
         self._shared = default_data_dir()
         self._up: Future[subprocess.Popen[bytes]] = Future()
         # Only callbacks: a forked child would finalize generators when it exits.
         with ExitStack() as stack:
-            self._folder, lock = _own_directory(self._shared / "temporary", key, stack)
+            self._folder, lock = _own_directory(self._shared / "temporary", continues, stack)
             stack.callback(self._stop)
             threading.Thread(target=self._run, args=(lock,), name="zoofleet-cluster", daemon=True).start()
             self._up.result()
@@ -97,9 +107,10 @@ class TemporaryCluster:
             time.sleep(0.01)
         return ready.read_text("ascii").strip()
 
-    def keep_jobs(self) -> None:
+    def keep_jobs(self, label: str) -> None:
         """Keep the jobs for a week after the cluster has stopped, even if this process is killed."""
-        (self._folder / _KEPT).write_text(self._key, "ascii")
+        (partial := self._folder / f"{_KEPT}.part").write_text(label, "ascii")
+        partial.replace(self._folder / _KEPT)
 
     def release_jobs(self) -> None:
         """Undo `keep_jobs`."""
@@ -148,10 +159,10 @@ def _start_up(folder: Path, shared: Path, lock: int) -> subprocess.Popen[bytes]:
         )
 
 
-def _own_directory(parent: Path, key: str, stack: ExitStack) -> tuple[Path, int]:
+def _own_directory(parent: Path, continues: Callable[[str], bool], stack: ExitStack) -> tuple[Path, int]:
     """Return a directory that lasts as long as `stack`, and the descriptor that marks it as in use.
 
-    Take one that was kept under the key, and remove those that killed commands left.
+    Take one that was kept under a matching label, and remove those that killed commands left.
     """
     from zoofleet._local.data_dir import try_lock, turn, usable
 
@@ -159,7 +170,7 @@ def _own_directory(parent: Path, key: str, stack: ExitStack) -> tuple[Path, int]
         kept = None
         for folder in filter(Path.is_dir, parent.iterdir()):
             with suppress(OSError):
-                if key and _key_of(folder) == key and _is_unused(folder, _STOP_SECONDS):
+                if continues(_label_of(folder)) and _is_unused(folder, _STOP_SECONDS):
                     kept = folder
                 elif _is_unused(folder):
                     _remove_unless_kept(folder)
@@ -186,8 +197,8 @@ def _is_unused(folder: Path, timeout: float = 0.0) -> bool:
         os.close(lock)
 
 
-def _key_of(folder: Path) -> str:
-    """Return the key under which a directory is kept; empty if it is not, or no longer."""
+def _label_of(folder: Path) -> str:
+    """Return the label under which a directory is kept; empty if it is not, or no longer."""
     with suppress(OSError):
         if time.time() - (folder / _KEPT).stat().st_mtime < _KEPT_SECONDS:
             return (folder / _KEPT).read_text("ascii", "replace")
@@ -195,5 +206,5 @@ def _key_of(folder: Path) -> str:
 
 
 def _remove_unless_kept(folder: Path) -> None:
-    if not _key_of(folder):
+    if not _label_of(folder):
         shutil.rmtree(folder, ignore_errors=True)

@@ -1,18 +1,22 @@
-"""Converts a file of results to CSV for spreadsheets, with one row per class or object."""
+"""The flat table of results, with one row per class or object, as CSV or as a DataFrame."""
 
 from __future__ import annotations
 
 import json
 import math
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Final, TextIO
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.json_lines import decode_lines
 from zoofleet._outputs.records import RESERVED_KEYS, rfc3339
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 _BOX: Final = ("x0", "y0", "x1", "y1")
 _POSITION: Final = ("item", "video", "camera", "frame", "pts", "time")
@@ -24,6 +28,7 @@ _COLUMNS: Final = (
 """The order of the columns. A file has only those that its results use, and then the pass-through columns."""
 
 _ALWAYS: Final = ("model", "category", "score", "error")
+_TEXTS: Final = ("item", "model", "category", "crop_category", "error")
 _PER_OBJECT: Final = {
     "label": "labels",
     "category": "categories",
@@ -35,32 +40,54 @@ _FORMULA: Final = re.compile(r"\s*([=@+]|-(?![0-9]+(\.[0-9]+)?\Z))")
 """The start of text that a spreadsheet would evaluate. A negative number is harmless."""
 
 
-def write_copy(source: Path, target: TextIO) -> int:
-    """Write the CSV of a JSON Lines file, and return its number of rows.
+Records = Callable[[], Iterable[Record]]
+"""Reads the same results each time that it is called."""
 
-    Raises:
-        ValueError: a line is not a result.
-    """
+
+def write_copy(records: Records, target: TextIO) -> int:
+    """Write the CSV of results, and return its number of rows."""
+    header, rows = _table(records)
+    target.write(_line(header))
+    count = 0
+    for row in rows:
+        target.write(_line(row))
+        count += 1
+    return count
+
+
+def data_frame(records: Records) -> pd.DataFrame:
+    """Return the table of the CSV. Integer columns with nulls get a nullable type, which does not round them."""
+    import pandas as pd
+
+    header, rows = _table(records)
+    frame = pd.DataFrame(rows, columns=header, dtype=object)
+    for name, values in frame.items():
+        if values.isna().all():
+            frame[name] = values.astype("string" if name in _TEXTS else float)
+        elif values.hasnans and pd.api.types.infer_dtype(values) == "integer":
+            with suppress(OverflowError, TypeError):
+                frame[name] = values.astype("Int64")
+        else:
+            frame[name] = values.infer_objects()
+    return frame
+
+
+def file_records(source: Path) -> Iterator[Record]:
+    """Yield the results in a JSON Lines file, or raise ValueError for a line that is not a result."""
+    with source.open("rb") as file:
+        yield from decode_lines(file, source.name)
+
+
+def _table(records: Records) -> tuple[list[str], Iterator[list[Any]]]:
     used, passed = set(_ALWAYS), dict[str, None]()
-    for record in _records(source):  # the last line can still add a column
+    for record in records():  # the last line can still add a column
         used.update(next(_rows(record)))
         passed.update(dict.fromkeys(_passed_keys(record)))
     if "video" not in used:
         used.add("item")
     columns = [name for name in _COLUMNS if name in used]
-    target.write(_line(_header(columns, passed)))
-    count = 0
-    for record in _records(source):
-        values = [record.get(key) for key in passed]
-        for row in _rows(record):
-            target.write(_line([*map(row.get, columns), *values]))
-            count += 1
-    return count
-
-
-def _records(source: Path) -> Iterator[Record]:
-    with source.open("rb") as file:
-        yield from decode_lines(file, source.name)
+    rows = ([*map(row.get, columns), *map(record.get, passed)] for record in records() for row in _rows(record))
+    return _header(columns, passed), rows
 
 
 def _passed_keys(record: Record) -> list[str]:

@@ -13,7 +13,7 @@ from zoofleet._outputs.base import Record
 from zoofleet._outputs.json_lines import result_line
 from zoofleet._outputs.records import array_record, attachment_name, attachment_of, frame_record
 from zoofleet._outputs.updates.identity import needs_by_source
-from zoofleet._outputs.updates.result_file import naming
+from zoofleet._outputs.updates.result_file import ResultFile, naming
 from zoofleet._values.pictures import annotate
 from zoofleet._values.results import Classification, Outcome, Result
 from zoofleet._values.video import FrameResults
@@ -89,6 +89,11 @@ def render_frame(frame: FrameResults, folder: Path, new_file: Callable[[str, str
         if not isinstance(result.outcome, ZoofleetError) and (name := attachment_name(result.outcome.field)):
             fields.update(_save_attachment(result.outcome, new_file(result.model, name[1]), folder))
     return record
+
+
+def must_hold(frame: FrameResults, file: ResultFile) -> bool:
+    """Return whether a frame has no success, and would be the first to replace earlier results."""
+    return file.has_earlier and all(result.error for result in frame.results)
 
 
 def located(result: Result, item_id: str, paths: Sequence[str], sources: LocalSources) -> Result:

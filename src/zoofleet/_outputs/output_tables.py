@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import date, datetime
 from itertools import islice
+from pathlib import Path
 from typing import Any, Final
 
 import pyarrow as pa
@@ -25,7 +26,14 @@ from zoofleet._outputs.json_lines import JsonLines, decode_lines, read_lines, wi
 from zoofleet._outputs.parquet import Parquet, schema_of
 from zoofleet._outputs.records import TYPES_KEY, hints_in
 from zoofleet._outputs.registry import format_of
-from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE, VIDEOS_FOLDER, Parts, exists, job_parts
+from zoofleet._outputs.updates.earlier_outputs import (
+    RESULTS_FILE,
+    VIDEOS_FOLDER,
+    Parts,
+    exists,
+    folder_of_file,
+    job_parts,
+)
 from zoofleet._values.columns import Column, json_value
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError, ZoofleetError
 
@@ -154,7 +162,8 @@ class OutputReader:
         """Look for the marker of an unfinished run beside a JSON Lines file, or beside its Parquet copy."""
         lines = f"{name.rpartition('.')[0]}.jsonl"
         with suppress(PermissionDeniedError, InvalidArgumentError):  # such as a name that is too long for a marker
-            if exists(self._open, f".{lines}.unfinished"):
+            of_file = f"{folder_of_file(Path(name))}/.{RESULTS_FILE}.unfinished"
+            if exists(self._open, f".{lines}.unfinished") or exists(self._open, of_file):
                 self.incomplete.add(f"the run that writes {lines} ended early or is still running")
 
     def _check_queued(self, folder: str) -> None:

@@ -26,9 +26,14 @@ def write_copy(source: Path, target: BinaryIO) -> int:
         ArrowException: Parquet cannot hold a column.
     """
     reader = OutputReader(lambda name: source.with_name(name).open("rb"), lambda _: (), None)
+    return write_tables(reader, reader.pieces(source.name), target, source.parent)
+
+
+def write_tables(reader: OutputReader, pieces: Iterable[pa.Table], target: BinaryIO, spool_folder: Path) -> int:
+    """Write the tables that a reader yields as one, and return its number of rows. Raises as `write_copy` does."""
     count = 0
-    with TemporaryFile(dir=source.parent, prefix=".") as file:
-        schema, tables = reader.unified(_Spool(file, reader.pieces(source.name)))
+    with TemporaryFile(dir=spool_folder, prefix=".") as file:
+        schema, tables = reader.unified(_Spool(file, pieces))
         with parquet.ParquetWriter(target, schema) as writer:
             for group in _row_groups(tables):
                 writer.write_table(group)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import UTC, datetime
-from functools import cache
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, TextIO
 
 if TYPE_CHECKING:
@@ -36,24 +38,41 @@ def escape(text: str) -> str:
     return markup.escape(printable(text))
 
 
-@cache
+_KEEPS_STDOUT: Final = ContextVar("keeps_stdout", default=False)
+
+
 def stdout() -> Console:
     """Return standard output, for what the user asked for."""
-    return _console(sys.stdout)
+    return stderr() if _KEEPS_STDOUT.get() else _console(sys.stdout)
 
 
-@cache
 def stderr() -> Console:
     """Return standard error, for all else: progress, notes, errors."""
     return _console(sys.stderr)
 
 
+@contextmanager
+def only_stderr() -> Iterator[None]:
+    """Print summaries on standard error too, because standard output belongs to a program or to results."""
+    token = _KEEPS_STDOUT.set(True)
+    try:
+        yield
+    finally:
+        _KEEPS_STDOUT.reset(token)
+
+
 def _console(file: TextIO) -> Console:
+    # A progress bar replaces the streams with proxies.
+    return _new_console(getattr(file, "rich_proxied_file", file), os.environ.get("COLUMNS"))
+
+
+@lru_cache(4)
+def _new_console(file: TextIO | None, columns: str | None) -> Console:
     from rich.console import Console
 
-    # A file or pipe has no width that lines would have to fit.
-    fits = file.isatty() or "COLUMNS" in os.environ
-    return Console(file=file, highlight=False, emoji=False, width=None if fits else 1000)
+    # A file or pipe has no width that lines would have to fit. Programs may replace or remove their streams.
+    fits = columns is not None or getattr(file, "isatty", bool)()
+    return Console(file=file, highlight=False, emoji=False, force_jupyter=False, width=None if fits else 1000)
 
 
 def fail(message: str) -> None:
@@ -66,12 +85,15 @@ def fail(message: str) -> None:
 
 def progress() -> Progress:
     """Return progress bars with counts, rate, errors and the time left, on standard error."""
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn, TimeRemainingColumn
+    from rich.progress import BarColumn, MofNCompleteColumn, SpinnerColumn, TextColumn, TimeRemainingColumn
+
+    from zoofleet._terminal.bars import new_bars
 
     spinner = SpinnerColumn(finished_text="[green]✓[/]")
     if not stderr().is_terminal:  # a log gets only the last state, in which nothing spins
         spinner.spinner.frames = [" "]
-    return Progress(
+    return new_bars(
+        stderr(),
         spinner,
         TextColumn("{task.description:<9}"),
         BarColumn(bar_width=32),
@@ -79,7 +101,6 @@ def progress() -> Progress:
         TextColumn("[cyan]{task.fields[rate]}[/]"),
         TextColumn("[red]{task.fields[note]}[/]"),
         TimeRemainingColumn(compact=True, elapsed_when_finished=True),
-        console=stderr(),
     )
 
 
@@ -156,7 +177,7 @@ def job_state(job: Job) -> str:
     """Return a job's state and whether it is paused, as markup. A job with errors is never green."""
     if job.state.name == "SUCCEEDED" and job.error_count:
         has_done = any(count for reason, count in job.skipped.items() if reason.startswith("done"))
-        has_failed = job.error_count == job.committed_count and not has_done
+        has_failed = job.row_error_count == job.row_count and not has_done
         return "[red]all failed[/]" if has_failed else "[yellow]succeeded[/]"
     return state(job.state.name) + (", [yellow]paused[/]" if job.paused else "")
 
@@ -187,7 +208,7 @@ def job_table(jobs: Sequence[Job], every_column: bool = False) -> Table:
             escape(job.name),
             job_state(job),
             job_progress(job),
-            f"[red]{job.error_count}[/]" if job.error_count else "0",
+            f"[red]{job.row_error_count}[/]" if job.error_count else "0",
             escape(", ".join(task.label for task in job.tasks) + (f" (pool {job.pool})" if job.pool else "")),
             escape(job.tenant),
             ago(job.create_time),

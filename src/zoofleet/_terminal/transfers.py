@@ -14,15 +14,17 @@ _STAGES: Final = {"waiting": "Waiting for a worker", "converting": "Converting a
 
 def download_bars() -> Progress:
     """Return progress bars for transfers of bytes."""
-    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn, TransferSpeedColumn
+    from rich.progress import BarColumn, DownloadColumn, TextColumn, TimeRemainingColumn, TransferSpeedColumn
 
-    return Progress(
+    from zoofleet._terminal.bars import new_bars
+
+    return new_bars(
+        stderr(),
         TextColumn("{task.description}"),
         BarColumn(bar_width=32),
         DownloadColumn(binary_units=True),
         TransferSpeedColumn(),
         TimeRemainingColumn(compact=True, elapsed_when_finished=True),
-        console=stderr(),
     )
 
 

@@ -323,10 +323,12 @@ class UploadLimits:
         max_item_bytes: maximum size of an item.
         reads_local_files: whether the cluster runs as this user on this machine and may read all files, as under
             `zoofleet up`. A `Manifest` or `Uri` with `file:` can then replace an upload.
+        feature_level: the scheduler's feature level, such as 7 for release 0.7. 0 if it does not report one.
     """
 
     max_item_bytes: int
     reads_local_files: bool
+    feature_level: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

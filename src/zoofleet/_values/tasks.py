@@ -261,3 +261,9 @@ TASK_CLASSES: Final[Mapping[TaskKind, type[Task]]] = {
 """The class of tasks of each kind."""
 
 _BY_OPTIONS: Final = {kind.field: cls for kind, cls in TASK_CLASSES.items()}
+
+
+def models_of(tasks: Sequence[Task]) -> list[str]:
+    """Return the models of tasks, followed by their crop models."""
+    crops = [task.crop_task for task in tasks if isinstance(task, Detect) and task.crop_task is not None]
+    return [task.model for task in (*tasks, *crops)]

@@ -41,6 +41,9 @@ FILE_CHECKS: Final = 6
 VIDEO_RANGES: Final = 6
 """The level from which workers serve `RunVideoRange`."""
 
+READ_ERRORS: Final = 7
+"""The level from which schedulers accept `Item.read_error`."""
+
 LEVEL: Final[int] = _RELEASED["newest"] + 1
 """The level of this version."""
 

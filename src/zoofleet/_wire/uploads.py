@@ -54,7 +54,8 @@ class Staged:
             item.ClearField("item_id")
             data = item.SerializeToString(deterministic=True)
             is_kept = len(data) <= self.max_item_bytes and (size <= PART_BYTES or size <= self.max_item_bytes)
-            digest = chained(digest, item_id, data if is_kept and not item.oversized_bytes else b"")
+            has_failed = item.oversized_bytes or item.HasField("read_error")
+            digest = chained(digest, item_id, data if is_kept and not has_failed else b"")
         return digest
 
 

@@ -428,6 +428,7 @@ class Item(message.Message):
     WAITING_COUNT_FIELD_NUMBER: builtins.int
     JOB_FIELD_NUMBER: builtins.int
     IS_LISTED_FIELD_NUMBER: builtins.int
+    READ_ERROR_FIELD_NUMBER: builtins.int
     SOURCE_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """Names the item in its results. At most 256 bytes, unique in its stream or job; its position in decimal if empty."""
@@ -460,6 +461,12 @@ class Item(message.Message):
         """The item does not run after this; its result is then DEADLINE_EXCEEDED. Never if unset."""
 
     @builtins.property
+    def read_error(self) -> status_pb2.Status:
+        """In a job, instead of `media`: why the client cannot read the item's files. The item's results are this error.
+        Requires an `UploadLimits.feature_level` of 7.
+        """
+
+    @builtins.property
     def source(self) -> Source:
         """In a job: where the item comes from. Its results repeat this, so that `Job.skip_done` can recognize it later."""
 
@@ -475,11 +482,12 @@ class Item(message.Message):
         waiting_count: builtins.int = ...,
         job: builtins.str = ...,
         is_listed: builtins.bool = ...,
+        read_error: status_pb2.Status | None = ...,
         source: Source | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "source", b"source"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "read_error", b"read_error", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "is_listed", b"is_listed", "item_id", b"item_id", "job", b"job", "media", b"media", "oversized_bytes", b"oversized_bytes", "source", b"source", "tenant", b"tenant", "traceparent", b"traceparent", "waiting_count", b"waiting_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "is_listed", b"is_listed", "item_id", b"item_id", "job", b"job", "media", b"media", "oversized_bytes", b"oversized_bytes", "read_error", b"read_error", "source", b"source", "tenant", b"tenant", "traceparent", b"traceparent", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -195,7 +195,7 @@ def test_moved_and_copied_files_cause_a_warning(old, new, warns):
 _TERMINATED = """
 import json, signal, sys
 from pathlib import Path
-from zoofleet._cli.results.output import ResultWriter
+from zoofleet._runs.folders.writer import ResultWriter
 from zoofleet._cli.signals import interrupted_by_signals
 from contextlib import closing
 with interrupted_by_signals(), closing(ResultWriter(Path(sys.argv[1]), None, merges=True)) as writer:

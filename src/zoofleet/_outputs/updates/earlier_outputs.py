@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count, takewhile
+from pathlib import Path
 from typing import BinaryIO, Final
 
 from zoofleet._outputs.delta.log import has_table, read_entries
@@ -54,6 +55,11 @@ class Parts:
         """Raise InvalidArgumentError if a part has another number of results than was listed."""
         if (expected := self.counts[name]) not in (None, found):
             raise InvalidArgumentError(f"{name} has {found} results, but manifest.json lists {expected}")
+
+
+def folder_of_file(file: Path) -> Path:
+    """Return the folder with `results.jsonl` and all other files of a run whose `--out` is a file."""
+    return Path(f"{file}-files")
 
 
 def read_output(

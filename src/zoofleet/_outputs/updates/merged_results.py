@@ -19,12 +19,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
+from zoofleet._kinds import ATTACHMENTS
 from zoofleet._media.discovery import RESULT_FOLDERS
 from zoofleet._outputs.json_lines import entries_of, json_line
 from zoofleet._outputs.records import harmless_name
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 from zoofleet._outputs.updates.identity import Entry
-from zoofleet._outputs.updates.merging import Run, copy_finished, merge
+from zoofleet._outputs.updates.merging import Run, copy_finished, merge, own_files
 from zoofleet._outputs.updates.precedence import kept_notice
 from zoofleet._outputs.updates.result_file import ResultFile, naming
 from zoofleet._outputs.updates.unfinished import Unfinished
@@ -92,11 +93,12 @@ class FolderResults(ResultFile):
         replace(marker, has_earlier=self.has_earlier).write(self._folder)
 
     def keep_finished(self, is_wanted: Callable[[Entry], bool]) -> tuple[int, int]:
-        """Remove all lines that `copy_finished` does not copy, and return its counts. Call this before any record."""
+        """Before any record, remove the lines and files that `copy_finished` does not keep. Return its counts."""
         self._complete_last_line()
         with self._rewriting() as (file, target):
             counts = copy_finished(file, target, is_wanted, lambda name: (self._folder / name).exists())
-        self.replace_with(self._folder / _MERGED)
+        self._switch({}, sorted(_named_files(self.path) - _named_files(self._folder / _MERGED)))
+        (self._folder / _JOURNAL).unlink()
         return counts
 
     def begin(self) -> None:
@@ -106,9 +108,6 @@ class FolderResults(ResultFile):
         if self.merges:
             self._has_begun = True
         else:
-            if self.has_earlier:
-                with self.path.open("rb", _BUFFER_BYTES) as file:
-                    self._run.replaced_count = sum(1 for _ in file)
             super().begin()
         if self._marker is None:
             Unfinished.remove(self._folder)
@@ -118,6 +117,18 @@ class FolderResults(ResultFile):
         self._journal = (self._folder / _JOURNAL).open("wb", buffering=0)
         self._log({"offset": self._run.offset, "check": self._check(self._run.offset)})
         self._log({"weights": self._run.weights, "time": self._run.time})
+
+    def _remove_earlier(self) -> None:
+        """Remove the earlier results with their label maps and flows. Annotated images stay."""
+        with self.path.open("rb", _BUFFER_BYTES) as file:
+            self._run.replaced_count = sum(1 for _ in file)
+        has_attachments = any((self._folder / name).exists() for name in ATTACHMENTS.values())
+        if has_attachments and (stale := sorted(filter(_is_attachment, _named_files(self.path)))):
+            with self._rewriting():
+                pass
+            self._switch({}, stale)
+        else:
+            super()._remove_earlier()
 
     def expect_weights(self, weights: Mapping[str, str]) -> None:
         """Set `Run.weights`, before the first record."""
@@ -157,6 +168,8 @@ class FolderResults(ResultFile):
                     self._file.flush()
                 if self.merges and self._has_changes():
                     self._commit(self._run)
+                elif not self._run.is_complete and any(map(_is_attachment, self._patterns)):
+                    self._recover()  # an interruption may have come between a file and its record
                 (self._folder / _JOURNAL).unlink(missing_ok=True)
         finally:
             super().close()
@@ -239,6 +252,10 @@ class FolderResults(ResultFile):
     def _commit(self, run: Run) -> None:
         with self._rewriting() as (file, target):
             renames, stale = merge(file, target, run)
+        self._switch(renames, stale)
+
+    def _switch(self, renames: Mapping[str, str], stale: list[str]) -> None:
+        """Put the rewritten results in place, and rename and delete files accordingly."""
         # Once this line is complete, the merge counts as done: whoever finds it repeats the remaining steps.
         with naming(self._folder / _JOURNAL), (self._folder / _JOURNAL).open("ab") as journal:
             journal.write(b"\n" + json_line({"renames": renames, "stale": stale}).encode())
@@ -256,6 +273,15 @@ class FolderResults(ResultFile):
         for name in filter(_is_result_file, stale):
             with suppress(OSError):
                 (self._folder / name).unlink()
+
+
+def _named_files(results: Path) -> set[str]:
+    with results.open("rb", _BUFFER_BYTES) as file:
+        return {name for line in file for name in own_files(line)}
+
+
+def _is_attachment(name: str) -> bool:
+    return name.partition("/")[0] in ATTACHMENTS.values()
 
 
 def _is_result_file(name: str) -> bool:

@@ -35,6 +35,7 @@ class ResultFile:
         self._append = append
         self._notify = notify
         self._has_begun = False
+        self._held: list[bytes] = []
         path.parent.mkdir(parents=True, exist_ok=True)
         self._is_new = not os.path.lexists(path)
         with ExitStack() as stack:
@@ -67,7 +68,22 @@ class ResultFile:
                 self._file.write(b"\n")
         elif size:
             self._notify(f"Replacing the earlier results in {self.path}")
-            self._file.truncate(0)
+            self._remove_earlier()
+
+    def hold(self, lines: bytes) -> None:
+        """Keep encoded errors until the next record is written, so that they alone replace no good results."""
+        self._held.append(lines)
+
+    def finish(self) -> None:
+        """Write any held errors, unless they would replace good results. `has_earlier` then stays true."""
+        if self.has_earlier:
+            with self.path.open("rb") as file:
+                if any(b'"task":' in line or b'"error":' not in line for line in file):
+                    return
+        self.write_lines(b"")
+
+    def _remove_earlier(self) -> None:
+        self._file.truncate(0)
 
     def write(self, record: dict[str, Any]) -> None:
         """Write a record as one line.
@@ -81,6 +97,8 @@ class ResultFile:
         """Write encoded records, and raise as `write` does."""
         with naming(self.path):
             self.begin()
+            held, self._held = self._held, []
+            self._file.writelines(held)
             self._file.write(lines)
             self._file.flush()  # a kill loses nothing that was written
 

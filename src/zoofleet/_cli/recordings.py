@@ -1,0 +1,48 @@
+"""Parses the options of `submit` that describe a recording."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+import typer
+
+from zoofleet._wire.time_zones import local_time_zone
+from zoofleet._wire.units import parse_duration
+
+if TYPE_CHECKING:
+    from zoofleet import Recording
+
+
+def recording_of(
+    start_time: str, since: str, until: str, time_zone: str, layout: str, *, joined: bool
+) -> Recording | None:
+    """Return the recording that the options of `submit` describe, or None if none is given."""
+    from zoofleet import Recording
+
+    if not (start_time or since or until or time_zone or layout or joined):
+        return None
+    return Recording(
+        joined=joined or bool(start_time or layout),
+        layout=layout,
+        start_time=_time(start_time, "--start-time") if start_time else None,
+        time_zone=time_zone or local_time_zone(),
+        since=_time_or_duration(since, "--since") if since else None,
+        until=_time_or_duration(until, "--until") if until else None,
+    )
+
+
+def _time(text: str, option: str, alternative: str = "") -> datetime:
+    try:
+        return datetime.fromisoformat(text)
+    except ValueError:
+        message = f"{text[:80]!r} is not a time; accepted: '2027-03-01 08:00:00'{alternative}"
+        raise typer.BadParameter(message, param_hint=option) from None
+
+
+def _time_or_duration(text: str, option: str) -> datetime | float:
+    with suppress(ValueError):
+        if text[-1].isalpha():  # 2026 is not meant as seconds
+            return parse_duration(text)
+    return _time(text, option, ", or a duration such as 90s")

@@ -1,1 +1,0 @@
-"""Writes the results of commands to local files."""

@@ -1,0 +1,51 @@
+"""Turns the tables of an `OutputReader` back into records as JSON has them. This module needs pyarrow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Final
+
+import pyarrow as pa
+
+from zoofleet._outputs.base import Layout, Record
+from zoofleet._outputs.parquet import schema_of
+from zoofleet._outputs.records import RESERVED_KEYS
+from zoofleet._values.columns import json_value
+
+_BATCH: Final = 256
+_INTERNAL: Final = ("_key", "_job", "_job_time", "_manifest", "_checkpoint")
+_OF_FRAMES: Final = ("time", "camera", "gap_seconds")
+
+
+def table_records(table: pa.Table) -> Iterator[Record]:
+    """Yield a record per row, without the standard columns that it does not use."""
+    table = table.select([name for name in table.column_names if name not in _INTERNAL])
+    standard = RESERVED_KEYS.union(_OF_FRAMES, schema_of(Layout(of_camera=True)).names)
+    for batch in table.to_batches(_BATCH):
+        columns = {name: _shortest(batch[name]) for name in batch.column_names}
+        for row in pa.table(columns).to_pylist():
+            record = {
+                name: value
+                if name in RESERVED_KEYS or (isinstance(value, datetime) and name == "time")
+                else json_value(value)
+                for name, value in row.items()
+                if value is not None or name not in standard
+            }
+            if "pixels" in record:
+                record["pixels"] = dict(record["pixels"])
+            if "stream" in record and "item" not in record:
+                record.setdefault("video", record["stream"])
+            yield record
+
+
+def _shortest(values: pa.Array) -> pa.Array:
+    """Widen float32 by way of text, so that 0.1 does not become 0.10000000149."""
+    text = _with_floats_as(values.type, pa.string())
+    return values if text == values.type else values.cast(text).cast(_with_floats_as(values.type, pa.float64()))
+
+
+def _with_floats_as(kind: pa.DataType, other: pa.DataType) -> pa.DataType:
+    if pa.types.is_list(kind):
+        return pa.list_(_with_floats_as(kind.value_type, other))
+    return other if kind == pa.float32() else kind

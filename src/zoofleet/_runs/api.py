@@ -1,0 +1,202 @@
+"""`zoofleet.submit`: the command of that name as a function."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeAlias
+
+from zoofleet import Client, Job, Manifest, Output, OutputFormat, Task, Uri, VideoTask
+from zoofleet._client.client import pool_of
+from zoofleet._client.incomplete import warn_incomplete
+from zoofleet._outputs import csv_copy
+from zoofleet._outputs.updates.done_items import done_count
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
+from zoofleet._portable import path_of
+from zoofleet._runs import arguments
+from zoofleet._runs.cluster import Cluster
+from zoofleet._runs.destination import Destination
+from zoofleet._runs.exporting import output_records
+from zoofleet._runs.identity import RunIdentity
+from zoofleet._runs.inputs import manifest_among, manifest_uri
+from zoofleet._runs.report import Report
+from zoofleet._runs.running import run
+from zoofleet._runs.submission import Request
+from zoofleet._terminal.console import counted, only_stderr, warn
+from zoofleet._wire.address import ADDRESS_VARIABLE, DEFAULT_ADDRESS
+from zoofleet._wire.sources import LocalSources
+from zoofleet.errors import FailedPreconditionError, IncompleteRunError, InvalidArgumentError
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+__all__ = ["Run", "submit"]
+
+_Location: TypeAlias = str | os.PathLike[str]
+_Model: TypeAlias = str | os.PathLike[str] | Task | VideoTask
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Run:
+    """The outcome of `submit`. It needs no cluster.
+
+    Attributes:
+        out: the absolute path or the URI of the output, for `read_output` and `read_counts`.
+        result_count: the results of this run, one per item or frame and model, including errors.
+        error_count: the results that are errors.
+        skipped_count: the items that an earlier or interrupted run had finished. A video is one item.
+        jobs: the run's jobs, as they ended.
+    """
+
+    out: str
+    result_count: int
+    error_count: int
+    skipped_count: int
+    jobs: tuple[Job, ...] = field(repr=False)
+    _read: Callable[[], csv_copy.Records] = field(repr=False, compare=False)
+
+    def to_pandas(self) -> pd.DataFrame:
+        """Return the output as the table of `results.csv`: one row per class or object, in no particular order.
+
+        An image without objects has one row without a `category`, and a failed item has one with an `error`. A Delta
+        table or a merged folder includes the rows of earlier runs. For masks and embeddings, use `read_output`.
+
+        Raises:
+            FailedPreconditionError: pandas is not installed, or a local folder has changed since this run.
+            ZoofleetError: what `read_output` raises.
+        """
+        if find_spec("pandas") is None:
+            raise FailedPreconditionError("pandas is not installed: run pip install pandas")
+        return csv_copy.data_frame(self._read())
+
+
+def submit(
+    inputs: _Location | Uri | Iterable[_Location | Uri] | Manifest,
+    model: _Model | Sequence[_Model],
+    out: _Location | Output = "out",
+    *,
+    output_format: str | OutputFormat | None = None,
+    skip_done: _Location | Sequence[_Location] = (),
+    annotate: bool | None = None,
+    deadline: datetime | None = None,
+    max_error_share: float | None = None,
+    tenant: str = "",
+    client: Client | None = None,
+) -> Run:
+    """Run models on images or videos, write the results, and wait until they are complete.
+
+    This is `zoofleet submit`, with its progress bar and summary on standard error. Repeating an interrupted call
+    resumes it. A failed item does not raise: it gets an error row, and counts in `Run.error_count`.
+
+    Args:
+        inputs: a file, folder, glob, URL, bucket, list file or shard; a list or column of paths and URLs; or a
+            `Manifest`, which can pass columns through. Each distinct image of a list is one item, whose `item` is the
+            text that you gave. If its file is missing, it fails.
+        model: a name such as `resnet50`, `hf://OWNER/REPO`, or a model's file or folder; a task of such a model, to
+            set options, as in `Detect("best.onnx", score_threshold=0.25)`; or a list of up to eight. A `VideoTask`
+            also says that the inputs are videos.
+        out: a folder; a `.csv`, `.parquet` or `.jsonl` file; a bucket; or an `Output`, which the cluster writes.
+        output_format: `jsonl`, `csv`, `parquet`, `coco` or `delta`. None for a file's own format, or else `jsonl`.
+        skip_done: earlier outputs whose unchanged successes are not processed again. If one of them is `out`, the new
+            results are merged into it instead of replacing it.
+        annotate: whether to draw the results on local images and videos. None for images only, unless `out` is a
+            file or a task embeds.
+        deadline: when an unfinished run fails; local time if it has no time zone. None for never.
+        max_error_share: the fraction of errors, 0 to 1, above which the run fails. 0 raises on any error.
+        tenant: the tenant whose quotas the run counts against. Empty for the caller's own.
+        client: the cluster to use. None for that of `ZOOFLEET_ADDRESS` or `zoofleet up`, or else a temporary one.
+
+    Raises:
+        IncompleteRunError: results are missing, because a job was cancelled or has failed, a folder cannot be read,
+            or nothing succeeded and the output keeps its earlier results. Its `run` has what was stored.
+        InvalidArgumentError, NotFoundError: an argument is invalid, or an input or model does not exist.
+        FailedPreconditionError: another run is writing the output.
+        UnavailableError: no cluster answers, and none can be started.
+        OSError: the output cannot be written.
+    """
+    arguments.check_options(client, annotate, deadline, max_error_share, tenant)
+    given, earlier = arguments.tasks_of(model), arguments.locations_of(skip_done, "skip_done")
+    tasks = [each if isinstance(each, VideoTask) else VideoTask(each) for each in given]
+    sampled = any(isinstance(each, VideoTask) for each in given)
+    paths, source = _source_of(inputs, sampled=sampled)
+    address = client.address if client else os.environ.get(ADDRESS_VARIABLE, "")
+    destination = arguments.destination_of(out, output_format, address or DEFAULT_ADDRESS)
+    if annotate and not destination.is_written_here:
+        warn("annotate has no effect when the scheduler writes the results")
+    identity = RunIdentity.of(paths, _location(destination), (given, destination.output, earlier, tenant))
+    cluster = Cluster(address, client=client, pool=pool_of(client) if client else "", tenant=tenant, run=identity)
+    with only_stderr(), closing(cluster):
+        request = Request(
+            identity=identity,
+            inputs=source,
+            models=[each.task.model for each in tasks],
+            tasks=arguments.resolved(cluster, tasks),
+            destination=destination,
+            sampled=sampled,
+            is_column=not arguments.is_single(inputs),
+            skip_done=earlier,
+            annotate=annotate,
+            deadline=deadline.astimezone() if deadline else None,
+            max_error_share=max_error_share,
+        )
+        return _outcome(destination, run(cluster, request))
+
+
+def _source_of(inputs: object, *, sampled: bool) -> tuple[list[str], list[str] | Manifest]:
+    """Return the locations in the argument `inputs`, and `Request.inputs`."""
+    if isinstance(inputs, Manifest):
+        return [inputs.uri], replace(inputs, uri=manifest_uri(inputs.uri))
+    if not (paths := arguments.locations_of(inputs, "inputs")):
+        raise InvalidArgumentError("inputs is empty; accepted: at least one path or URL", "inputs")
+    manifest = manifest_among(paths, sampled=sampled)
+    return paths, Manifest(manifest_uri(manifest)) if manifest else paths
+
+
+def _location(destination: Destination) -> str:
+    if destination.output is not None:
+        return path_of(destination.output.uri).rstrip("/")
+    return str((destination.file or destination.folder).absolute())
+
+
+def _outcome(destination: Destination, report: Report) -> Run:
+    """Return the run of a report, or raise IncompleteRunError with it."""
+    out, reasons = _location(destination), list(report.incomplete)
+    if report.kept_earlier and report.error_count:
+        reasons.append(
+            f"nothing succeeded ({counted(report.error_count, 'error')}), so {out} keeps its earlier results"
+        )
+    problem = f"the run is incomplete: {'; '.join(reasons)}" if reasons else ""
+    results = None if report.kept_earlier else destination.folder.absolute() / RESULTS_FILE
+    local = partial(_folder_records, results, results and LocalSources().identity(results), problem)
+    outcome = Run(
+        out=out,
+        result_count=report.result_count,
+        error_count=report.error_count,
+        skipped_count=sum(done_count(job.skipped) for job in report.jobs),
+        jobs=tuple(report.jobs),
+        _read=local if destination.is_written_here else partial(_output_records, out),
+    )
+    if problem:
+        raise IncompleteRunError(problem, outcome)
+    return outcome
+
+
+def _folder_records(results: Path | None, version: object, problem: str) -> csv_copy.Records:
+    if results is not None and LocalSources().identity(results) != version:
+        raise FailedPreconditionError(
+            f"{results} has changed since this run; give each run its own out, or use read_output for the current rows"
+        )
+    if problem:
+        warn_incomplete(problem)
+    return list if results is None else partial(csv_copy.file_records, results)
+
+
+def _output_records(location: str) -> csv_copy.Records:
+    records = output_records(location)
+    return lambda: records

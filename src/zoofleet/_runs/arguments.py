@@ -1,0 +1,133 @@
+"""Checks the arguments of `zoofleet.submit`, and gives them the forms that the command's have."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime
+from numbers import Real
+
+from zoofleet import Classify, Client, Detect, Output, OutputFormat, Task, Uri, VideoTask
+from zoofleet._catalog import ModelName
+from zoofleet._runs.cluster import Cluster
+from zoofleet._runs.destination import Destination
+from zoofleet._runs.formats import Format
+from zoofleet._runs.models import add_models
+from zoofleet._values.tasks import TASK_CLASSES, models_of
+from zoofleet._wire.kinds import kind_of, resolve
+from zoofleet._wire.locations import to_uri
+from zoofleet.errors import InvalidArgumentError
+
+
+def is_single(value: object) -> bool:
+    """Return whether an argument is one value, and not a collection of them."""
+    return isinstance(value, str | bytes | Mapping) or not isinstance(value, Iterable)
+
+
+def locations_of(given: object, name: str) -> list[str]:
+    """Return the paths and URIs in an argument, which is one of them, a list or a column."""
+    if len(getattr(given, "shape", ())) > 1:
+        raise _invalid(name, given, "one column of paths or URLs, such as table['path']")
+    if is_single(given):
+        return [location_of(given, name)]
+    return [location_of(each, f"{name}[{index}]") for index, each in enumerate(_values(given))]
+
+
+def location_of(given: object, name: str) -> str:
+    """Return a path or URI as text."""
+    text = given.uri if isinstance(given, Uri) else os.fspath(given) if isinstance(given, os.PathLike) else given
+    if not isinstance(text, str) or not text or "\0" in text:
+        hint = ". Drop missing values, and pass images in memory to Client.stream" if name.startswith("inputs") else ""
+        raise _invalid(name, given, f"a path or URL{hint}")
+    return os.path.expanduser(str(text))  # noqa: PTH111 - it leaves URIs alone
+
+
+def tasks_of(given: object) -> list[Task | VideoTask]:
+    """Return a task for each model. Its model is text, and may still be a file."""
+    if not (models := _values(given)):
+        raise _invalid("model", given, "at least one model")
+    return [replace(each, task=_task(each.task)) if isinstance(each, VideoTask) else _task(each) for each in models]
+
+
+def resolved(cluster: Cluster, tasks: list[VideoTask]) -> list[VideoTask]:
+    """Add the tasks' model files to a cluster, and return checked tasks with their names."""
+    names = add_models(cluster, models_of([each.task for each in tasks]))
+
+    def named(task: Task) -> Task:
+        model = names[task.model]
+        if type(task) is Task:
+            task = TASK_CLASSES[kind_of(ModelName.parse(model))](model, precision=task.precision)
+        if isinstance(task, Detect) and task.crop_task is not None:
+            task = replace(task, crop_task=replace(task.crop_task, model=names[task.crop_task.model]))
+        task = replace(task, model=model)
+        resolve(task.to_proto())
+        return task
+
+    return [replace(each, task=named(each.task)) for each in tasks]
+
+
+def destination_of(out: object, output_format: object, address: str) -> Destination:
+    """Return the destination of `out` and `output_format`."""
+    if not isinstance(out, Output):
+        return Destination.of(location_of(out, "out"), _format(output_format), address)
+    if output_format is not None:
+        raise _invalid("output_format", output_format, "None if out is an Output, which has its own format")
+    return Destination(output=replace(out, uri=to_uri(out.uri)))
+
+
+def check_options(client: object, annotate: object, deadline: object, max_error_share: object, tenant: object) -> None:
+    """Raise InvalidArgumentError if one of these arguments is invalid."""
+    if not isinstance(client, Client | None):
+        raise _invalid("client", client, "a Client, such as Client('HOST:PORT') or local_cluster()")
+    if not isinstance(annotate, bool | None):
+        raise _invalid("annotate", annotate, "True, False or None")
+    if not isinstance(deadline, datetime | None):
+        raise _invalid("deadline", deadline, "a datetime, such as datetime.now() + timedelta(hours=2)")
+    if max_error_share is not None and not (isinstance(max_error_share, Real) and 0 <= float(max_error_share) <= 1):
+        raise _invalid("max_error_share", max_error_share, "0 to 1")
+    if not isinstance(tenant, str):
+        raise _invalid("tenant", tenant, "a tenant's name")
+
+
+def _values(given: object) -> list[object]:
+    if hasattr(given, "to_pylist"):  # iterating an Arrow column gives wrapped values
+        return list(given.to_pylist())
+    return list(given) if isinstance(given, Iterable) and not is_single(given) else [given]
+
+
+def _task(given: object) -> Task:
+    if not isinstance(given, Task):
+        return Task(_model(given))
+    if isinstance(given, Detect) and (crop := given.crop_task) is not None:
+        if type(crop) is not Classify:
+            raise _invalid("crop_task", crop, "a Classify task")
+        given = replace(given, crop_task=replace(crop, model=_model(crop.model)))
+    return replace(given, model=_model(given.model))
+
+
+def _model(given: object) -> str:
+    if isinstance(given, os.PathLike):
+        text = os.fspath(given)
+        with suppress(InvalidArgumentError, LookupError):
+            ModelName.parse(text)
+            return f"./{text}"  # a folder that is named like a model of the zoo
+        return str(text)
+    if not isinstance(given, str):
+        raise _invalid(
+            "model", given, "a name, a file, hf://OWNER/REPO, a task such as Detect(NAME), or a list of these"
+        )
+    return given
+
+
+def _format(given: object) -> Format | None:
+    name = given.name if isinstance(given, OutputFormat) else str(given).upper()
+    if given is not None and name not in Format.__members__:
+        raise _invalid("output_format", given, ", ".join(each.value for each in Format))
+    return Format.__members__.get(name)
+
+
+def _invalid(name: str, value: object, accepted: str) -> InvalidArgumentError:
+    shown = repr(value)[:80] if isinstance(value, str | Real | list | None) else f"of type {type(value).__name__}"
+    return InvalidArgumentError(f"{name} is {shown}; accepted: {accepted}", name)

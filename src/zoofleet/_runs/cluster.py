@@ -1,0 +1,229 @@
+"""Finds the cluster of a command or run, or starts a temporary one. It imports little, to start early."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
+
+from zoofleet._terminal.console import stderr
+from zoofleet._terminal.devices import DeviceReport, reporting_devices
+from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet.errors import FailedPreconditionError, UnavailableError, ZoofleetError
+
+if TYPE_CHECKING:
+    from zoofleet import Client, Task
+    from zoofleet._local.temporary import TemporaryCluster
+    from zoofleet._runs.identity import RunIdentity
+
+_OF_A_CLUSTER: Final = ("ZOOFLEET_TLS_CA", "ZOOFLEET_TOKEN", "ZOOFLEET_TOKEN_FILE")
+"""Variables that show that the user means an existing cluster, even at the default address."""
+
+_EARLY_RETRY: Final = 5.0
+"""Seconds for which calls to a starting cluster are retried. Its scheduler stops if a worker cannot start."""
+
+
+class Cluster:
+    """The cluster to use. It is chosen on first use, and a temporary one runs until `close`.
+
+    Args:
+        address: the scheduler that the user has named. Empty to find or start one.
+        client: the user's own client of `address`, which stays open.
+        pool: the worker pool. Empty for any worker.
+        tenant: the tenant that owns added models and jobs.
+        detaches: whether jobs must outlive this process.
+        run: the run whose jobs a temporary cluster may have kept.
+    """
+
+    def __init__(
+        self,
+        address: str = "",
+        *,
+        client: Client | None = None,
+        pool: str = "",
+        tenant: str = "",
+        detaches: bool = False,
+        run: RunIdentity | None = None,
+    ) -> None:
+        self.tenant = tenant
+        self._address = address or (DEFAULT_ADDRESS if any(map(os.environ.get, _OF_A_CLUSTER)) else "")
+        self._client = client
+        self._pool = pool
+        self._lasting_flag = "--detach" if detaches else "--pool" if pool else ""
+        self._run = run
+        self._temporary: TemporaryCluster | None = None
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether a cluster was started that ends with `close`."""
+        return self._temporary is not None
+
+    def start_early(self) -> None:
+        """Start the cluster that `reach` would start, so that it loads while the caller prepares its work."""
+        if not (self._address or self._lasting_flag or self._running or self._missing):
+            self._start()
+
+    def use_existing(self) -> None:
+        """Use the named or default address, even if no server listens there."""
+        self._address = self._address or DEFAULT_ADDRESS
+
+    def reach(self, *, for_listing: bool = False, workers: bool = True) -> str:
+        """Return the scheduler's address. If no cluster is configured or running, start one.
+
+        Args:
+            for_listing: start a cluster only if it would have added models.
+            workers: wait for the workers of a temporary cluster too.
+
+        Raises:
+            UnavailableError: there is no cluster, and none can be started.
+        """
+        self._address = self._address or self._find_or_start(for_listing=for_listing)
+        return self._address if self._temporary is None else self._temporary.wait_ready(workers=workers)
+
+    def connect(self) -> AbstractContextManager[Client]:
+        """Connect for a `with` block. Raises UnavailableError."""
+        return nullcontext(self._client) if self._client else connect(self.reach(), pool=self._pool)
+
+    @contextmanager
+    def connect_early(self) -> Iterator[Client]:
+        """Connect without waiting for the workers of a temporary cluster."""
+        from zoofleet import Client
+
+        address = self.reach(workers=False)
+        try:
+            with Client(address, retry_timeout=_EARLY_RETRY) if self.is_temporary else self.connect() as client:
+                yield client
+        except ZoofleetError:
+            self.reach()  # if a worker did not start, that is the cause
+            raise
+
+    def reporting_devices(self, tasks: Sequence[Task], *, decodes_video: bool = False) -> AbstractContextManager[None]:
+        """Name the devices that run tasks, and warn of fallbacks during a `with` block."""
+        from zoofleet import Client
+        from zoofleet._values.tasks import models_of
+
+        address = self.reach()
+        # Without retries, because direct calls also work while Redis, and thus the list of workers, is unavailable.
+        return reporting_devices(
+            self.connect if self._client else lambda: Client(address, retry_timeout=0),
+            DeviceReport(models_of(tasks), pool=self._pool, tenant=self.tenant, decodes_video=decodes_video),
+        )
+
+    def keep_jobs(self) -> None:
+        """Let a temporary cluster's jobs outlive it, for a repetition of the run."""
+        if self._temporary is not None and self._run is not None:
+            self._temporary.keep_jobs(self._run.label())
+
+    def release_jobs(self) -> None:
+        """Undo `keep_jobs`."""
+        if self._temporary is not None:
+            self._temporary.release_jobs()
+
+    def close(self) -> None:
+        """Stop a temporary cluster."""
+        if self._temporary is not None:
+            self._temporary.close()
+
+    @cached_property
+    def _missing(self) -> str:
+        """Why this installation cannot run a cluster. Empty if it can."""
+        from zoofleet._local.temporary import check_installed
+
+        try:
+            check_installed()
+        except FailedPreconditionError as error:
+            return str(error)
+        return ""
+
+    @cached_property
+    def _running(self) -> str:
+        """The address of this machine's cluster. Empty if there is none, or a temporary one has this run's jobs."""
+        default = DEFAULT_ADDRESS if _listens(DEFAULT_ADDRESS) else ""
+        if self._missing:
+            return default
+        from zoofleet._local.data_dir import default_data_dir, running_address
+        from zoofleet._local.temporary import kept_labels
+
+        if self._run is not None and not self._lasting_flag and any(map(self._run.continues, kept_labels())):
+            return ""
+        return default or running_address(default_data_dir()) or ""
+
+    def _start(self) -> TemporaryCluster:
+        from zoofleet._local.temporary import TemporaryCluster
+
+        if self._temporary is None:
+            self._temporary = TemporaryCluster(self._run.continues) if self._run else TemporaryCluster()
+        return self._temporary
+
+    def _find_or_start(self, *, for_listing: bool) -> str:
+        if self._running:
+            if self._running != DEFAULT_ADDRESS:
+                stderr().print(f"[dim]Using the cluster of 'zoofleet up' at {self._running}.[/]", soft_wrap=True)
+            return self._running
+        if self._missing:
+            if for_listing or _appears(DEFAULT_ADDRESS):
+                return DEFAULT_ADDRESS
+            raise UnavailableError(f"no Zoofleet server answers at {DEFAULT_ADDRESS}, and {self._missing}")
+        from zoofleet._local.data_dir import default_data_dir, has_models
+
+        if for_listing and not has_models(default_data_dir()):
+            return DEFAULT_ADDRESS
+        if flag := self._lasting_flag:
+            if _appears(DEFAULT_ADDRESS):
+                return DEFAULT_ADDRESS
+            raise UnavailableError(f"{flag} needs a running cluster; start one with 'zoofleet up', or set --address")
+        stderr().print("[dim]Starting a local cluster for this command; 'zoofleet up' keeps one.[/]", soft_wrap=True)
+        return self._start().wait_ready(workers=False)
+
+
+@contextmanager
+def connect(address: str, timeout: float = 5.0, pool: str = "") -> Iterator[Client]:
+    """Connect to a server, and close the connection at the end.
+
+    Args:
+        address: the server as `host:port`.
+        timeout: seconds to wait for the server to answer at most.
+        pool: the worker pool for jobs and direct calls. Empty for any worker.
+
+    Raises:
+        UnavailableError: the server did not answer in that time.
+    """
+    from zoofleet import Client
+
+    with Client(address, pool=pool) as client:
+        try:
+            client.wait_ready(timeout=timeout)
+        except UnavailableError as error:
+            raise unreachable(error) from None
+        yield client
+
+
+def unreachable(error: UnavailableError) -> UnavailableError:
+    """Return the error of a server that does not answer, with what the user may do."""
+    if re.search("Hostname Verification|not in peer certificate", str(error), re.IGNORECASE):
+        return type(error)(
+            f"{error}; the server's certificate does not list this host name: set --address to a name that it lists, "
+            "or pass that name with 'zoofleet --tls-server-name NAME' (ZOOFLEET_TLS_SERVER_NAME)"
+        )
+    return type(error)(
+        f"{error}; start one with 'zoofleet up', set --address, or, if the server uses TLS, run 'zoofleet --tls-ca "
+        "FILE'"
+    )
+
+
+def _appears(address: str) -> bool:
+    """Wait for a server that a script has just started."""
+    with suppress(UnavailableError), connect(address):
+        return True
+    return False
+
+
+def _listens(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    with suppress(OSError), socket.create_connection((host, int(port)), timeout=1):
+        return True
+    return False

@@ -1,0 +1,289 @@
+"""Follows a job to its end: writes its results to a folder, or waits for the scheduler to write them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from dataclasses import replace
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from zoofleet import Classify, ClassifyClip, Detect, JobState, Result
+from zoofleet._catalog import ModelName
+from zoofleet._client.client import result_batches, video_frames
+from zoofleet._outputs.base import Record
+from zoofleet._outputs.json_lines import entries_of
+from zoofleet._outputs.records import frame_rows, record_of
+from zoofleet._outputs.updates.unfinished import Unfinished
+from zoofleet._portable import path_of, shell_word
+from zoofleet._runs.destination import Destination
+from zoofleet._runs.folders import copies
+from zoofleet._runs.folders.annotated_video import AnnotatedVideos
+from zoofleet._runs.queueing import QueuedJob
+from zoofleet._runs.report import Report
+from zoofleet._runs.submission import Submission
+from zoofleet._terminal.answers import FEW_ITEMS, Answers
+from zoofleet._terminal.console import Bar, counted, escape, expected_results, job_state, notice, progress, stdout
+from zoofleet._terminal.counts import Totals
+from zoofleet._terminal.job_status import (
+    JobMonitor,
+    WaitNotices,
+    has_all_results,
+    print_details,
+    print_output,
+    result_noun,
+    wait_for_output,
+)
+from zoofleet._wire.sources import uri_name
+from zoofleet._wire.status import from_status
+from zoofleet.errors import ZoofleetError
+
+if TYPE_CHECKING:
+    from zoofleet import Client, Job, Videos
+    from zoofleet._runs.folders.writer import ResultWriter
+
+_SLOW_SECONDS: Final = 1.0
+"""Results that took this long are written at once, so that a kill before the next ones does not lose them."""
+
+_SUMMARIZED_RESULTS: Final = 2000
+"""Results that are read back from a job whose output the cluster has written."""
+
+
+def collect(
+    client: Client,
+    queued: QueuedJob,
+    writer: ResultWriter,
+    report: Report,
+    submission: Submission | None = None,
+    *,
+    follow: bool = True,
+    is_last: bool = True,
+) -> None:
+    """Write a job's results as they arrive, and print a summary.
+
+    Args:
+        client: a client of the scheduler.
+        queued: the job.
+        writer: writes the results.
+        report: counts them, and gets the job's verdict.
+        submission: the job's submission, with its time range and what to draw on videos.
+        follow: wait for further results until the job has finished.
+        is_last: whether no other job of the run follows.
+    """
+    job, file = queued.job, writer.file
+    reader = _Reader(client, job, writer, report, follow=follow)
+    report.add_unsent(queued.unsent)
+    counts, extra = reader.read_frames(queued.videos, submission) if job.of_videos else reader.read_items()
+    if follow or job.finished:
+        job = ended_job(client, job.name)
+        file.set_complete(
+            is_complete=not ended_early(job), manifest="" if ended_early(job) else uri_name(job.manifest_uri)
+        )
+        _check_time_range(job, submission, report)
+    report.add_job(job)
+    target = f" → {file.path}{extra}"
+    if is_last:
+        file.finish()
+        report.kept_earlier = file.has_earlier
+    if file.has_earlier:
+        target = f"; kept the earlier results in {file.path}" if is_last else ""
+    report.print_failures()
+    stdout().print(f"{escape(job.name)} {job_state(job)}: {escape(counts + target)}", soft_wrap=True)
+    print_details(job)
+    if writer.undrawn_count and not job.of_videos:
+        folder = shell_word(file.path.parent)
+        stdout().print(
+            f"{counted(writer.undrawn_count, 'result')} not annotated because of --annotate-limit. To draw all, run "
+            "again without it, or on a running cluster: "
+            f"zoofleet jobs results {escape(job.name)} --annotate --out {escape(folder)}",
+            soft_wrap=True,
+        )
+
+
+def finish_folder(client: Client, destination: Destination, report: Report, earlier: Unfinished | None) -> None:
+    """Update the copies of a closed folder, and its marker. `earlier` is the marker from before the run."""
+    if not report.kept_earlier:
+        copies.update(destination, client, report.jobs[0].tasks, report.jobs[0].tenant)
+    if report.incomplete or not all(job.finished for job in report.jobs):
+        return
+    if report.kept_earlier and earlier is not None:
+        earlier.write(destination.folder)
+    else:
+        Unfinished.remove(destination.folder)
+
+
+def ended_job(client: Client, name: str) -> Job:
+    """Return a job whose results were read to their end. Whoever has those need not wait for its output."""
+    job = replace(client.get_job(name), output=None)
+    return job if job.finished else replace(job, state=JobState.SUCCEEDED)
+
+
+def collect_missing(client: Client, job: Job, writer: ResultWriter) -> None:
+    """Write the successes of a finished job of items that the folder does not have yet."""
+    stored: set[int] = set()
+    with writer.file.path.open("rb") as file:
+        for line in () if writer.file.has_earlier else file:
+            with suppress(ValueError):
+                stored.update(hash((each.name, each.version, each.digest)) for each in entries_of(line))
+            if writer.is_resumed and b'"annotated":' in line:
+                writer.count_drawn(1)
+    _start(client, job, writer)
+    for results in result_batches(client, job.name, follow=False):
+        for result in results:
+            key = hash((result.item_id, result.source.version, result.task_digest))
+            if key not in stored and not result.HasField("error"):
+                writer.write(result)
+
+
+class _Reader:
+    """Passes a job's results to a writer, and shows the progress. The arguments are those of `collect`."""
+
+    def __init__(self, client: Client, job: Job, writer: ResultWriter, report: Report, *, follow: bool) -> None:
+        self._report = report
+        self._earlier_errors = report.error_count
+        self._client = client
+        self._job = job
+        self._writer = writer
+        self._follow = follow
+        self._started = time.monotonic()
+        self._manifest = _start(client, job, writer)
+        self._count = 0
+
+    @property
+    def _errors(self) -> int:
+        return self._report.error_count - self._earlier_errors
+
+    def read_items(self) -> tuple[str, str]:
+        """Read a job of items. Return the summary's counts, and its text after the file's name."""
+        job, writer = self._job, self._writer
+        with progress() as bars, JobMonitor(self._client, job) as monitor:
+            bar = Bar(bars, "Results", expected_results(job) or None, "results")
+            flushed = time.monotonic()
+            for results in result_batches(self._client, job.name, follow=self._follow):
+                monitor.note_results()
+                is_slow = time.monotonic() - flushed > _SLOW_SECONDS
+                writer.expect(monitor.job.result_count, sum(job.skipped.values()))
+                for result in results:
+                    self._count += 1
+                    self._report.add(result.item_id, from_status(result.error) if result.HasField("error") else None)
+                    writer.write(result, self._manifest)
+                writer.flush(wait=is_slow)
+                flushed = time.monotonic()
+                bar.show(self._count, total=max(self._count, expected_results(monitor.job)), errors=self._errors)
+        writer.flush()
+        seconds = time.monotonic() - self._started
+        rate = self._count / max(seconds, 1e-9)
+        counts = f"{counted(self._count, 'result')} in {seconds:.1f} s ({rate:.1f}/s), {self._errors} failed"
+        return counts, f", {counted(writer.picture_count, 'annotated image')}" if writer.picture_count else ""
+
+    def read_frames(self, videos: Videos | None, submission: Submission | None) -> tuple[str, str]:
+        """Read a job of videos, print its totals, and return what `read_items` does."""
+        job, writer = self._job, self._writer
+        total = round(sum(videos.seconds.values()) * len(job.tasks)) if videos else None
+        reached: dict[tuple[str, str], float] = {}
+        done, totals = 0.0, Totals()
+        tasks, annotate = (submission.video_tasks, submission.annotates_videos) if submission else ((), False)
+        annotated = AnnotatedVideos(writer.file, videos.last_frames if videos and annotate else {}, tasks)
+        with progress() as bars, JobMonitor(self._client, job) as monitor, closing(annotated):
+            bar = Bar(bars, "Results", total, "s of video")
+            for frame in video_frames(self._client, job.name, follow=self._follow):
+                self._count += 1
+                for result in frame.results:
+                    done += frame.pts - reached.get((frame.video, result.model), frame.pts)
+                    reached[frame.video, result.model] = frame.pts
+                self._report.add_frame(frame)
+                writer.write_frame(frame, self._manifest, is_local=bool(videos), annotated=annotated.add(frame))
+                totals.add(frame)
+                bar.show(round(done), total=total or _estimated_total(monitor.job, done), errors=self._errors)
+        totals.print()
+        seconds = time.monotonic() - self._started
+        counts = f"{counted(self._count, 'frame')} in {seconds:.1f} s, {counted(self._errors, 'error')}"
+        return counts, f", {counted(len({video for video, _ in reached}), 'video')}"
+
+
+def _start(client: Client, job: Job, writer: ResultWriter) -> str:
+    """Tell the file that a job's results follow. Return the name of the job's manifest; empty if it has none."""
+    writer.expect_models(task.model_name for task in job.tasks)
+    file = writer.file
+    file.set_complete(is_complete=False)
+    if file.merges and not writer.is_resumed:  # only the results of different runs compete
+        file.expect_job(job.name, round(job.create_time.timestamp() * 1000) if job.create_time else 0)
+    if file.merges and any(ModelName.parse(str(task.model)).is_custom for task in job.tasks):
+        named = {each.model: each.pinned_model for each in client.list_weights(tenant=job.tenant)}
+        file.expect_weights(named)
+    return uri_name(job.manifest_uri)
+
+
+def _estimated_total(job: Job, done: float) -> int | None:
+    """Estimate the seconds of video in a job, of which `done` are analyzed. None if that is not possible yet."""
+    if job.expanding or not job.committed_count or job.end_time is not None:
+        return None
+    return round(done * expected_results(job) / job.committed_count)
+
+
+def ended_early(job: Job) -> bool:
+    """Return whether a job has failed or was cancelled."""
+    return job.state.name in ("FAILED", "CANCELLED")
+
+
+def _check_time_range(job: Job, submission: Submission | None, report: Report) -> None:
+    if submission is not None and submission.has_time_range and job.of_videos and not (job.row_count or job.skipped):
+        problem = "no frame is in the time range; check --since, --until and --time-zone"
+        report.name_failure(job.name, problem)
+        report.incomplete.append(problem)
+
+
+def await_output(client: Client, queued: QueuedJob, report: Report) -> None:
+    """Show a job's progress until its output is complete or has failed, report it, and print a summary."""
+    job = queued.job
+    seconds = sum(queued.videos.seconds.values()) * len(job.tasks) if queued.videos else 0.0
+    noun, notices = result_noun(job), WaitNotices()
+    with progress() as bars:
+        bar = Bar(bars, "Results", None, "s of video" if seconds else f"{noun}s")
+        for state in client.watch_job(job.name):
+            notices.show(state)
+            done, total = state.committed_count, expected_results(state)
+            if seconds:  # segments are about equally long
+                done, total = round(seconds * done / max(total, 1)), round(seconds)
+            bar.show(done, total=total, errors=state.row_error_count)
+            if has_all_results(state):
+                break
+    job = wait_for_output(client, job.name, notices)
+    report.add_unsent(queued.unsent)
+    report.add_job(job, is_counted=False)
+    stdout().print(
+        f"{escape(job.name)} {job_state(job)}: {counted(job.committed_count, noun)}, "
+        f"{counted(job.row_error_count + len(queued.unsent), 'error')}",
+        soft_wrap=True,
+    )
+    print_details(job)
+    print_output(job)
+    _summarize(client, job, report)
+
+
+def _summarize(client: Client, job: Job, report: Report) -> None:
+    """Print the answers and errors in a job's first results, if the cluster has kept them besides its output."""
+    are_small = all(isinstance(task, Classify | ClassifyClip | Detect) for task in job.tasks)
+    are_few = not job.of_videos and job.committed_count <= FEW_ITEMS
+    answers, unnamed = Answers(), job.row_error_count
+    if are_small or are_few or job.row_error_count == job.row_count:
+        with suppress(ZoofleetError):
+            for record in islice(_flat_records(client, job), _SUMMARIZED_RESULTS):
+                answers.add(record)
+                if error := record.get("error"):
+                    report.name_failure(record.get("video") or record["item"], error["message"])
+                    unnamed -= 1
+            answers.print(is_partial=job.row_count > _SUMMARIZED_RESULTS)
+    report.print_failures()
+    if unnamed > 0 and job.output is not None:
+        notice(
+            f"To list all errors, run: zoofleet jobs results {shell_word(path_of(job.output.uri))} --out results.csv"
+        )
+
+
+def _flat_records(client: Client, job: Job) -> Iterator[Record]:
+    if job.of_videos:
+        return (row for frame in video_frames(client, job.name, follow=False) for row in frame_rows(frame, arrays=True))
+    batches = result_batches(client, job.name, follow=False)
+    return (record_of(Result.from_proto(each), arrays=True) for batch in batches for each in batch)

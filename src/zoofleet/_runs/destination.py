@@ -1,0 +1,130 @@
+"""Where a run puts its results, and whether the client or the scheduler writes them."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from zoofleet import Output, OutputFormat
+from zoofleet._outputs.delta.log_copy import LOG
+from zoofleet._outputs.updates.earlier_outputs import folder_of_file
+from zoofleet._portable import path_of, slashed
+from zoofleet._runs.formats import Format
+from zoofleet._terminal.console import warn
+from zoofleet._wire.credentials import is_loopback
+from zoofleet._wire.locations import is_uri, to_uri
+from zoofleet.errors import FailedPreconditionError, UsageError
+
+_FILES: Final = {".csv": Format.CSV, ".parquet": Format.PARQUET, ".jsonl": Format.JSONL}
+_SUFFIXES: Final = _FILES | {".json": Format.COCO, ".delta": Format.DELTA}
+_REMOTE_TABLE: Final = (
+    "the scheduler writes Delta tables, and it runs on another machine; pass a bucket as --out, such as "
+    "s3://bucket/table, or a folder of that machine as --output-uri"
+)
+_NO_CSV: Final = (
+    "--output-format csv needs a local --out folder, without --output-uri or --detach; to convert a job or an output "
+    "afterwards, run 'zoofleet jobs results NAME --out results.csv'"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Destination:
+    """The choice that `--out`, `--output-uri`, `--output-format` and `--detach` make together.
+
+    The scheduler writes to `--output-uri`, to a URI in `--out`, and any Delta table. The client writes other folders:
+    `results.jsonl`, and a copy in the format that was asked for.
+
+    Attributes:
+        folder: the folder of `--out` on this machine, or its default.
+        output: what the scheduler writes. None if the results stay with the job, or the client writes them.
+        is_written_here: whether the client writes `folder`.
+        copy: the format of its copy of `results.jsonl`. None for no copy.
+        file: that copy, if `--out` names a file. `folder` is then beside it.
+        is_local_table: whether `output` is a Delta table that must be in `folder`.
+    """
+
+    folder: Path = Path("out")
+    output: Output | None = None
+    is_written_here: bool = False
+    copy: Format | None = None
+    file: Path | None = None
+    is_local_table: bool = False
+
+    @classmethod
+    def of(
+        cls,
+        out: str,
+        form: Format | None,
+        address: str,
+        *,
+        output_uri: str | None = None,
+        detach: bool = False,
+        prune: bool = False,
+        prune_all: bool = False,
+    ) -> Destination:
+        """Return the destination of a run on the cluster at `address`. `form` is None if no format was given.
+
+        Raises:
+            UsageError: the arguments contradict each other.
+        """
+        if (prune or prune_all) and form is not Format.DELTA:
+            raise UsageError("--prune needs --output-format delta")
+        is_local = not is_uri(path_of(out))
+        uri = output_uri or ("" if is_local else out)
+        if not (uri or detach or form is Format.DELTA):
+            return cls.local(out, form)
+        if form is Format.CSV:
+            raise UsageError(_NO_CSV)
+        folder, form = Path(path_of(out) if is_local else "out"), form or Format.JSONL
+        if not uri and form is not Format.DELTA:
+            return cls(folder)
+        if not uri and not is_loopback(address):
+            raise UsageError(_REMOTE_TABLE)
+        if not output_uri:
+            _warn_if_named_like_a_file(out, form)
+        location = to_uri(uri) if uri else folder.absolute().resolve().as_uri()
+        output = Output(location, OutputFormat[form.name], prune=prune or prune_all, prune_all=prune_all)
+        return cls(folder, output, is_local_table=not uri)
+
+    @classmethod
+    def local(cls, out: str, form: Format | None) -> Destination:
+        """Return a file or folder that the client writes, or raise UsageError if it is a file of another type."""
+        path = Path(path_of(out))
+        named = _FILES.get(path.suffix.lower())
+        # Releases up to 0.6 made folders of such names.
+        if named and form in (None, named) and not (path.is_dir() or slashed(out).endswith("/")):
+            return cls(folder_of_file(path), is_written_here=True, copy=named, file=path)
+        if path.is_file():
+            raise UsageError(
+                f"the output {out!r} is a file; accepted: a folder, or a {', '.join(_FILES)} file of that format"
+            )
+        _warn_if_named_like_a_file(out, form or Format.JSONL)
+        if (path / LOG).is_dir():
+            warn(f"{path} has a Delta table, which this run does not update; add --output-format delta")
+        return cls(path, is_written_here=True, copy=None if form is Format.JSONL else form)
+
+    @property
+    def is_table(self) -> bool:
+        """Whether the results go to a Delta table."""
+        return self.output is not None and self.output.format is OutputFormat.DELTA
+
+    def check_is_no_input(self, location: str) -> None:
+        """Raise UsageError if the run would overwrite the file that it reads."""
+        names = {"results.jsonl", f"results.{(self.copy or Format.JSONL).value}"}
+        written = filter(None, (self.file, *(self.folder / name for name in names)))
+        if self.is_written_here and os.path.realpath(path_of(location)) in map(os.path.realpath, written):
+            raise UsageError(f"the results would overwrite the input {path_of(location)!r}; choose another output")
+
+    def check_table(self) -> None:
+        """Raise FailedPreconditionError if the scheduler has written a local table elsewhere, as behind a tunnel."""
+        if self.is_local_table and not (self.folder / LOG).is_dir():
+            raise FailedPreconditionError(f"there is no table in {self.folder} on this machine: {_REMOTE_TABLE}")
+
+
+def _warn_if_named_like_a_file(out: str, form: Format) -> None:
+    meant = _SUFFIXES.get(Path(out).suffix.lower())
+    if meant is not None and not meant is form is Format.DELTA:
+        advice = "see --output-format" if meant is form else f"add --output-format {meant.value}"
+        warn(f"--out {out} is a folder, and its name does not choose the format ({form.value}); {advice}")

@@ -1,0 +1,174 @@
+"""Prints or saves the results of a job or an output: `zoofleet jobs results`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, BinaryIO
+
+from zoofleet import Client, Result
+from zoofleet._client.client import result_batches, video_frames
+from zoofleet._client.incomplete import collected_warnings
+from zoofleet._client.outputs import with_reader
+from zoofleet._outputs import csv_copy
+from zoofleet._outputs.base import Record
+from zoofleet._outputs.json_lines import json_line
+from zoofleet._outputs.records import frame_record, record_of
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
+from zoofleet._outputs.updates.unfinished import Unfinished
+from zoofleet._portable import path_of
+from zoofleet._runs.collecting import collect, ended_job, finish_folder
+from zoofleet._runs.destination import Destination
+from zoofleet._runs.folders import copies
+from zoofleet._runs.folders.writer import ResultWriter
+from zoofleet._runs.formats import Format
+from zoofleet._runs.interrupts import interruptible
+from zoofleet._runs.queueing import QueuedJob
+from zoofleet._runs.report import Report
+from zoofleet._terminal.console import counted, warn
+from zoofleet.errors import UsageError
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from zoofleet._outputs.output_tables import OutputReader
+
+
+def save_job(
+    client: Client, name: str, destination: Destination, *, follow: bool, annotate: bool, annotate_limit: int | None
+) -> Report:
+    """Write a job's results to a local file or folder, as `submit` does. Those of a second run are merged."""
+    job, report, earlier = client.get_job(name), Report(), Unfinished.read(destination.folder)
+    if not copies.can_write(destination, job.tasks):
+        destination = replace(destination, copy=None)
+    pictures = _local_picture if annotate or annotate_limit is not None else None
+    writer = ResultWriter(destination.folder, pictures, merges=job.is_second_run, picture_limit=annotate_limit)
+    with interruptible(name), closing(writer):
+        writer.file.mark_unfinished(Unfinished())
+        collect(client, QueuedJob(job), writer, report, follow=follow)
+    finish_folder(client, destination, report, earlier)
+    return report
+
+
+def print_job(client: Client, name: str, form: Format, *, follow: bool) -> Report:
+    """Print a job's results as JSON Lines or CSV, with label maps and flows summarized."""
+    job, report = client.get_job(name), Report()
+    if job.of_videos:
+        records = (frame_record(each, named=True) for each in video_frames(client, name, follow=follow))
+    else:
+        batches = result_batches(client, name, follow=follow)
+        records = (record_of(Result.from_proto(each)) for batch in batches for each in batch)
+    _print(_counted(records, report), form)
+    report.add_job(ended_job(client, name) if follow else replace(job, output=None))
+    return _announced(report)
+
+
+def export_output(location: str, form: Format, destination: Destination | None) -> Report:
+    """Print the rows of any output, or write them to one file. Label maps and flows stay in the output.
+
+    Raises:
+        UsageError: the format is COCO, or the file would replace or mix with stored results.
+        ZoofleetError: what `read_output` raises.
+    """
+    report = Report()
+    target = None if destination is None else _export_target(location, form, destination)
+
+    def export(reader: OutputReader, name: str) -> None:
+        if target is None:
+            _print(_counted(_records(reader.scan(name)), report), form)
+        else:
+            copies.save(target, form, lambda file: _write(reader, name, form, file, report))
+
+    with collected_warnings() as reasons:
+        with_reader(location, None, export)
+    report.incomplete += reasons
+    return _announced(report)
+
+
+def output_records(location: str) -> list[Record]:
+    """Return the results in an output. Warns and raises as `read_output` does."""
+    return with_reader(location, None, lambda reader, name: list(_records(reader.scan(name))))
+
+
+def _export_target(location: str, form: Format, destination: Destination) -> Path:
+    if form is Format.COCO:
+        raise UsageError("an output cannot be converted to coco; accepted: csv, jsonl, parquet")
+    target = destination.file or destination.folder / f"results.{form.value}"
+    source, results = os.path.realpath(path_of(location)), target.with_name(RESULTS_FILE)
+    is_own_copy = target != results and source in map(os.path.realpath, (target.parent, results))
+    is_among_results = (destination.file is None or target == results) and results.exists() and not is_own_copy
+    if is_among_results or os.path.realpath(target) == source:
+        raise UsageError(f"{target} would replace or mix with stored results; pass another file as --out")
+    target.parent.mkdir(parents=True, exist_ok=True)
+    return target
+
+
+def _write(reader: OutputReader, name: str, form: Format, file: BinaryIO, report: Report) -> int:
+    from zoofleet._outputs.parquet_copy import write_tables
+
+    def counted_tables() -> Iterator[pa.Table]:
+        for table in reader.scan(name):
+            for row in table.select(
+                [each for each in table.column_names if each in ("item", "video", "error")]
+            ).to_pylist():
+                report.add_record(row)
+            yield table
+
+    folder = Path(file.name).parent
+    if form is Format.PARQUET:
+        return write_tables(reader, counted_tables(), file, folder)
+    if form is Format.JSONL:
+        return copies.write_lines((json_line(each).encode() for each in _records(counted_tables())), file)
+    with _spooled(_records(counted_tables()), folder) as records:
+        return copies.write_csv(records, file)
+
+
+def _print(records: Iterable[Record], form: Format) -> None:
+    if form is Format.JSONL:
+        sys.stdout.writelines(map(json_line, records))
+    elif form is Format.CSV:
+        with _spooled(records) as spooled:
+            copies.write_csv(spooled, sys.stdout.buffer)
+    else:
+        raise UsageError(f"--output-format {form.value} needs --out; jsonl and csv can be printed")
+
+
+@contextmanager
+def _spooled(records: Iterable[Record], folder: Path | None = None) -> Iterator[csv_copy.Records]:
+    """Store records in a temporary file, because CSV reads them twice and their source may grow meanwhile."""
+    with TemporaryDirectory(prefix=".zoofleet-", dir=folder) as temporary:
+        path = Path(temporary, RESULTS_FILE)
+        with path.open("w", encoding="utf-8") as file:
+            file.writelines(map(json_line, records))
+        yield lambda: csv_copy.file_records(path)
+
+
+def _records(tables: Iterable[pa.Table]) -> Iterator[Record]:
+    from zoofleet._outputs.table_records import table_records
+
+    return (record for table in tables for record in table_records(table))
+
+
+def _counted(records: Iterable[Record], report: Report) -> Iterator[Record]:
+    for record in records:
+        report.add_record(record)
+        yield record
+
+
+def _announced(report: Report) -> Report:
+    report.print_failures()
+    if report.error_count:
+        warn(f"{counted(report.error_count, 'error')} in {counted(report.result_count, 'result')}")
+    for reason in report.incomplete:
+        warn(reason)
+    return report
+
+
+def _local_picture(item_id: str) -> Path | None:
+    path = Path(item_id)
+    return path if path.is_file() else None

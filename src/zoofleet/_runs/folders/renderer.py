@@ -1,0 +1,111 @@
+"""Renders the rows of an `--out` folder in batches on all cores, and keeps their order."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+from zoofleet._cores import available_cores
+from zoofleet._outputs.folder_rows import Lines, Row, render
+from zoofleet._runs.folders.process_pool import ProcessPool
+
+_ROW_SECONDS: Final = 50e-6
+_BYTE_SECONDS: Final = 25e-9
+_FILE_SECONDS: Final = 0.004
+"""Rough CPU time to render a row, each byte of its message, and each of its files."""
+
+_BATCH_SECONDS: Final = 0.03
+"""The estimated CPU time at which a batch is full."""
+
+_CHILD_SECONDS: Final = 0.5
+"""The estimated CPU time of a job's rows that pays for the start of one child process."""
+
+
+class Renderer:
+    """Renders rows in the background: in threads, or in child processes if the job is large enough.
+
+    Both have a low CPU priority, so that they do not slow workers on the same machine.
+
+    Args:
+        write: receives the lines in order, in the caller's thread.
+
+    Attributes:
+        expected_count: about how many similar rows there will be in all.
+    """
+
+    def __init__(self, write: Callable[[Lines], None]) -> None:
+        self.expected_count = 0
+        self._write = write
+        self._cores = available_cores()
+        self._threads = ThreadPoolExecutor(self._cores, "render", _lower_priority)
+        self._processes = ProcessPool(render)
+        self._batch: list[Row] = []
+        self._batch_seconds = 0.0
+        self._total_count = 0
+        self._total_seconds = 0.0
+        self._waiting: deque[Future[list[Lines]]] = deque()
+
+    def add(self, row: Row) -> None:
+        """Add a row to the current batch."""
+        self._batch.append(row)
+        file_count = bool(row.image) + bool(row.attachment)
+        self._batch_seconds += _ROW_SECONDS + _BYTE_SECONDS * len(row.message) + _FILE_SECONDS * file_count
+        if self._batch_seconds >= _BATCH_SECONDS:
+            self.flush(wait=False)
+
+    def flush(self, *, wait: bool) -> None:
+        """Start the current batch, and write the finished ones. Without `wait`, block only if too many are left."""
+        if self._batch:
+            self._start_batch()
+        keep = 0 if wait else 2 * self._cores
+        while self._waiting and (self._waiting[0].done() or len(self._waiting) > keep):
+            finished = self._waiting[0].result()
+            self._waiting.popleft()  # only now, so that Ctrl-C during the wait does not lose the batch
+            for lines in finished:
+                self._write(lines)
+
+    def close(self) -> None:
+        """Write the remaining rows, and end the threads and processes."""
+        with closing(self._processes), self._threads:
+            self.flush(wait=True)
+
+    def _start_batch(self) -> None:
+        rows, self._batch = self._batch, []
+        seconds, self._batch_seconds = self._batch_seconds, 0.0
+        self._total_count += len(rows)
+        self._total_seconds += seconds
+        expected_seconds = self._total_seconds * max(self.expected_count / self._total_count, 1)
+        self._processes.grow(min(int(expected_seconds / _CHILD_SECONDS), self._cores))
+        if self._processes.size or self._waiting or any(row.image for row in rows):
+            self._waiting.append(self._threads.submit(self._render, rows))
+        else:  # a thread would only compete for the GIL
+            self._write(render(rows))
+
+    def _render(self, rows: Sequence[Row]) -> list[Lines]:
+        try:
+            return [self._processes.run(rows)]
+        except ChildProcessError:
+            return [self._render_alone(row) for row in rows]
+
+    def _render_alone(self, row: Row) -> Lines:
+        """Retry a row of a batch whose process died. If that happens again, the row loses its image."""
+        if not row.image:
+            return render([row])
+        try:
+            return self._processes.run([row])
+        except ChildProcessError as error:
+            Path(row.annotated).unlink(missing_ok=True)
+            return render([row._replace(image="", annotation_error=f"the drawing process crashed ({error})")])
+
+
+def _lower_priority() -> None:
+    """Lower the priority of this thread, and of the children that it starts."""
+    if sys.platform == "linux":  # elsewhere this would apply to the whole process, not to the thread
+        with suppress(OSError):
+            os.nice(10)

@@ -1,0 +1,181 @@
+"""Chooses the result files of `zoofleet video`, so that no source overwrites or mixes with a camera's results."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import mmap
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path, PurePosixPath
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from zoofleet import Result, VideoAnalysis
+from zoofleet._kinds import ATTACHMENTS
+from zoofleet._outputs.folder_rows import must_hold, render_frame
+from zoofleet._outputs.json_lines import json_line
+from zoofleet._outputs.records import frame_record
+from zoofleet._outputs.updates.merged_results import FileNames
+from zoofleet._outputs.updates.result_file import ResultFile
+from zoofleet._outputs.updates.unfinished import Unfinished
+from zoofleet._portable import legal_name
+from zoofleet._terminal.console import notice
+from zoofleet._values.video import FrameResults
+from zoofleet.errors import FailedPreconditionError, InvalidMediaError
+
+_MAX_NAME_CHARACTERS: Final = 50
+"""Keeps a name below the limit of 255 bytes in any script."""
+
+_FRAME_FILE: Final = re.compile(r"\d{6,}-[\w-]+\.\w+")
+
+
+@dataclass(frozen=True, slots=True)
+class SourceNames:
+    """The names for the output files of a video source.
+
+    Attributes:
+        short: the name used unless another source has it.
+        unique: the name that no other source has.
+        source: the `source` field of the records, which marks a file as a URI's. None for files and standard input.
+    """
+
+    short: str
+    unique: str
+    source: str | None = None
+
+    @classmethod
+    def of_file(cls, path: Path) -> SourceNames:
+        """Return the names of a local file."""
+        return cls(path.stem, _unique(path.stem, str(path.absolute())))
+
+    @classmethod
+    def of_uri(cls, uri: str) -> SourceNames:
+        """Return the names of a URI. They omit its credentials and only hash its query, which may hold secrets.
+
+        Raises:
+            ValueError: the URI is malformed.
+        """
+        parts = urlsplit(uri)
+        location = parts.netloc.rpartition("@")[2].lower() + parts.path
+        unique = _unique(location, f"{parts.scheme}://{location}?{parts.query}")
+        return cls(legal_name(PurePosixPath(parts.path).stem or parts.hostname or "video"), unique, unique)
+
+
+def open_results(folder: Path, names: SourceNames, *, live: bool) -> ResultFile:
+    """Lock and return a source's result file. A live source appends to it.
+
+    Raises:
+        FailedPreconditionError: another run is writing the file.
+    """
+    short, unique = folder / f"{names.short}.jsonl", folder / f"{names.unique}.jsonl"
+    # Check before locking too: holding the lock on another camera's file, however briefly, could fail its start.
+    if not unique.exists() and _is_own(_last_record(short), names, live=live):
+        try:
+            results = ResultFile(short, append=live, notify=notice)
+        except FailedPreconditionError:
+            if names.source is None or _last_record(short).get("source") == names.source:
+                raise
+        else:
+            if _is_own(_last_record(short), names, live=live):
+                return results
+            results.close()
+    return ResultFile(unique, append=live, notify=notice)
+
+
+def with_damage(analysis: VideoAnalysis) -> Iterator[FrameResults]:
+    """Yield a video's frames. As in a job, one more follows if it turns unreadable, with the error for each model."""
+    models: dict[str, Result] = {}
+    last = None
+    try:
+        for last in analysis:
+            models |= {result.model: result for result in last.results}
+            yield last
+    except InvalidMediaError as error:
+        if not models or last is None or last.latency is not None or analysis.summary is None:
+            raise
+        errors = tuple(replace(result, outcome=error) for result in models.values())
+        yield FrameResults(analysis.summary.decoded_frame_count, last.pts, errors)
+
+
+class FrameWriter:
+    """Writes the frames of one source. Label maps and flows get subfolders, which the result file's lock covers.
+
+    Those of a `live` source are only summarized, because they would fill the disk.
+    """
+
+    def __init__(self, results: ResultFile, names: SourceNames, *, live: bool) -> None:
+        self._results = results
+        self._source = {"source": names.source} if names.source else {}
+        self._live = live
+        self._folder = results.path.parent
+        self._subfolder = f"{results.path.stem}-frames"
+        self._has_begun = False
+
+    def write(self, frame: FrameResults) -> dict[str, Any]:
+        """Write a frame, and return its record. The first success replaces the results of an earlier run."""
+        if self._live:
+            self._results.write(record := frame_record(frame) | self._source)
+        elif must_hold(frame, self._results):
+            self._results.hold(json_line(record := frame_record(frame) | self._source).encode())
+        else:
+            self._results.write(record := self._save(frame) | self._source)
+        return record
+
+    def finish(self) -> None:
+        """Mark the results as complete, unless those of an earlier run have stayed."""
+        self._results.finish()
+        if not self._results.has_earlier:
+            with suppress(OSError):
+                Unfinished.remove(self._folder, self._results.path.name)
+
+    def _save(self, frame: FrameResults) -> dict[str, Any]:
+        if not self._has_begun:
+            self._has_begun = True
+            with suppress(OSError):  # the name may be too long for a marker
+                Unfinished().write(self._folder, self._results.path.name)
+            self._results.begin()
+            self._delete_earlier()
+        names = FileNames()
+
+        def new_file(model: str, pattern: str) -> Path:
+            name = names.new(f"{frame.frame_index:06d}", model)
+            path = self._folder / pattern.replace("NAME", f"{self._subfolder}/{name}")
+            path.parent.mkdir(parents=True, exist_ok=True)
+            return path
+
+        return render_frame(frame, self._folder, new_file)
+
+    def _delete_earlier(self) -> None:
+        for kind in ATTACHMENTS.values():
+            for path in (self._folder / kind / self._subfolder).glob("*"):
+                if _FRAME_FILE.fullmatch(path.name):
+                    path.unlink()
+
+
+def _is_own(record: dict[str, Any], names: SourceNames, *, live: bool) -> bool:
+    """Return whether a source may write to the file that ends with a record."""
+    if "item" in record or "video" in record:  # `submit` wrote it
+        return False
+    if "source" in record:
+        return bool(record["source"] == names.source)
+    return not record or ("latency" in record) == live  # only live results have a latency
+
+
+def _last_record(path: Path) -> dict[str, Any]:
+    """Return the last complete record of a result file, or an empty one."""
+    try:
+        with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+            end = data.rfind(b"\n")
+            record = json.loads(data[data.rfind(b"\n", 0, max(end, 0)) + 1 : end + 1])
+    except (OSError, ValueError):
+        return {}
+    return record if isinstance(record, dict) else {}
+
+
+def _unique(label: str, identity: str) -> str:
+    readable = re.sub(r"[^\w.]+", "-", label)[:_MAX_NAME_CHARACTERS].strip("-.") or "video"
+    return legal_name(f"{readable}-{hashlib.sha256(os.fsencode(identity)).hexdigest()[:8]}")

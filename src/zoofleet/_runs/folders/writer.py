@@ -1,0 +1,179 @@
+"""Results as JSON Lines, as files beside them, and as annotated pictures."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from zoofleet._catalog.file_names import FileName
+from zoofleet._outputs.folder_rows import Lines, Row, located, must_hold, name_in_record, render, render_frame
+from zoofleet._outputs.json_lines import json_line
+from zoofleet._outputs.records import attachment_name, harmless_name
+from zoofleet._outputs.updates.identity import without_columns
+from zoofleet._outputs.updates.merged_results import FolderResults
+from zoofleet._portable import path_of
+from zoofleet._runs.folders.renderer import Renderer
+from zoofleet._terminal.console import counted, notice, stderr
+from zoofleet._values.video import FrameResults
+from zoofleet._wire.sources import LocalSources, file_version
+from zoofleet.v1 import vision_pb2
+
+
+class ResultWriter:
+    """Writes the results of items and frames under a folder: `results.jsonl`, `label_maps/`, `flows/`, `annotated/`.
+
+    The records of items are written in batches. All records keep their order, and each is written after its files.
+
+    Args:
+        folder: the folder, which is created if it is missing.
+        picture_of: returns the path of an item's image, or None to use its source. None to annotate nothing.
+        files: the files of each item by its id, if the ids are their paths. The record of a pair names both.
+        merges: keep the earlier results, and their files, that no new one replaces.
+        resumes: keep them too, as results of this same run.
+        picture_limit: the maximum number of results to annotate. None for all.
+
+    Attributes:
+        file: `results.jsonl`.
+        is_resumed: whether the earlier results are kept only because of `resumes`.
+        picture_count: number of annotated images written.
+        undrawn_count: number of results that were not annotated because of the limit.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        picture_of: Callable[[str], Path | None] | None,
+        files: Mapping[str, Sequence[str]] | None = None,
+        *,
+        merges: bool = False,
+        resumes: bool = False,
+        picture_limit: int | None = None,
+    ) -> None:
+        self._pictures_left = math.inf if picture_limit is None else picture_limit
+        self._picture_of = picture_of
+        self._files = files or {}
+        self.file = FolderResults(folder, merges=merges or resumes, notify=notice)
+        self.is_resumed = resumes and not merges
+        self.picture_count = 0
+        self.undrawn_count = 0
+        self._renderer = Renderer(self._write_lines)
+        self._sources = LocalSources()
+        self._labels: dict[str, str] = {}
+        self._gaps: dict[str, float] = {}
+
+    def expect(self, count: int, skipped: int = 0) -> None:
+        """Note the job's known results and skipped files, so that a large job uses all cores from its start."""
+        count = max(count, len(self._files) - skipped)
+        self._renderer.expected_count = int(min(count, self._pictures_left))
+
+    def expect_models(self, names: Iterable[str]) -> None:
+        """Name the pictures of model files after those files, if several have the same builder."""
+        files = list(filter(None, map(FileName.parse, names)))
+        if len({each.builder for each in files}) < len(files):
+            self._labels = {str(each): f"{each.stem} {each.folders}".strip() for each in files}
+
+    def count_drawn(self, count: int) -> None:
+        """Count annotated images that an interrupted run has written against the limit."""
+        self._pictures_left = max(self._pictures_left - count, 0)
+
+    def write(self, result: vision_pb2.Result, manifest: str = "") -> None:
+        """Write one result, with the files and the annotated image that belong to it.
+
+        Args:
+            result: the result.
+            manifest: the job's manifest, which an error without a source names instead.
+        """
+        item_id, field = result.item_id, result.WhichOneof("outcome")
+        row = Row(result.SerializeToString(), self._files.get(item_id, ()), manifest)
+        if field == "error" and self.file.has_earlier:
+            self.file.hold(render([row]).data)
+            return
+        self.file.begin()
+        attachment = attachment_name(field)
+        picture = None if field == "error" else self._next_picture(result)
+        if attachment or picture:
+            patterns = ([attachment[1]] if attachment else []) + (["annotated/NAME.jpg"] if picture else [])
+            paths = self.file.new_files(item_id, self._labels.get(result.model_name, result.model), *patterns)
+            if attachment:
+                row = row._replace(attachment=str(paths[0]))
+            if picture:
+                row = row._replace(image=str(picture), annotated=str(paths[-1]))
+        self._renderer.add(row)
+
+    def write_frame(
+        self, frame: FrameResults, manifest: str = "", *, is_local: bool = False, annotated: Path | None = None
+    ) -> None:
+        """Write the results of a video's frame, with the files that belong to them.
+
+        Args:
+            frame: the frame. One without results gets no line: that would name no model, so no run could replace it.
+            manifest: as for `write`.
+            is_local: whether the video's name is its path on this machine.
+            annotated: the annotated video that begins with this frame.
+        """
+        if frame.gap_seconds:
+            self._gaps[frame.video] = frame.gap_seconds
+        if not frame.results:
+            return
+
+        def new_file(model: str, pattern: str) -> Path:
+            name = f"{harmless_name(frame.video, ascii_only=False)}-{frame.frame_index:06d}"
+            return self.file.new_files(name, model, pattern)[0]
+
+        self.flush()
+        paths = [frame.video] if is_local else []
+        results = tuple(located(result, frame.video, paths, self._sources) for result in frame.results)
+        frame = replace(frame, results=results, gap_seconds=self._gaps.pop(frame.video, 0.0))
+        record = render_frame(frame, self.file.path.parent, new_file)
+        if manifest and any(result.error and not result.source for result in results):
+            record["manifest"] = manifest
+        if annotated is not None:
+            record["annotated"] = name_in_record(annotated)
+        if must_hold(frame, self.file):
+            self.file.hold(json_line(record).encode())
+        else:
+            self.file.write(record)
+
+    def _next_picture(self, result: vision_pb2.Result) -> Path | None:
+        """Return the image to draw a result on, and count it against the limit."""
+        if self._picture_of is None:
+            return None
+        picture = self._picture_of(result.item_id) or _source_image(result)
+        if picture is None:
+            return None
+        if not self._pictures_left:
+            self.undrawn_count += 1
+            return None
+        self._pictures_left -= 1
+        return picture
+
+    def flush(self, *, wait: bool = True) -> None:
+        """End the current batch and write all records, or without `wait` only those that are ready."""
+        self._renderer.flush(wait=wait)
+
+    def _write_lines(self, lines: Lines) -> None:
+        self.file.write_lines(lines.data)
+        self.picture_count += lines.picture_count
+
+    def close(self) -> None:
+        """Write the remaining records, and close `results.jsonl`."""
+        with self.file:
+            self._renderer.close()
+        if self.file.warning:
+            stderr().print(f"[yellow]warning:[/] {self.file.warning}", soft_wrap=True)
+        if self.file.replaced_count and not self.is_resumed:
+            stderr().print(f"Replaced {counted(self.file.replaced_count, 'earlier result')}.")
+
+
+def _source_image(result: vision_pb2.Result) -> Path | None:
+    """Return the first file that an item was read from, if this machine has the same version of it."""
+    uri = (result.source.name or result.item_id).partition(" ")[0]
+    version = without_columns(result.source.version).partition(" ")[0]
+    if uri.startswith("file:///"):
+        with suppress(OSError, ValueError):
+            if file_version((path := Path(path_of(uri))).stat()) == version:
+                return path
+    return None

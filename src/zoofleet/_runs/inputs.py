@@ -1,0 +1,190 @@
+"""A run's inputs: which paths and URIs become items, videos or a manifest."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from glob import has_magic
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from zoofleet import ClassifyClip, EstimateFlow, Manifest, Task
+from zoofleet._client.items import item_ids
+from zoofleet._media.braces import has_braces
+from zoofleet._media.discovery import FileKind, Inputs, discover, kind_of, suffix_of
+from zoofleet._media.sources import VIDEO_SUFFIXES, unreadable
+from zoofleet._portable import slashed
+from zoofleet._terminal.console import counted
+from zoofleet._wire.locations import is_uri, to_uri
+from zoofleet._wire.sources import NO_CONTAINER
+from zoofleet.errors import UsageError
+
+_LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The files behind the paths of a command. Each is in one of the fields.
+
+    Attributes:
+        items: the paths or URIs of each item by its id: an image, a clip, or two images for optical flow.
+        videos: the videos to analyze frame by frame.
+        failures: the path and the error of each folder or unidentified file that cannot be read.
+        skipped: the summary lines for all other files.
+        manifest_has_videos: whether there is a manifest instead, whose items are analyzed frame by frame.
+    """
+
+    items: dict[str, tuple[str, ...]]
+    videos: list[str]
+    failures: list[tuple[str, str]]
+    skipped: list[str]
+    manifest_has_videos: bool = False
+
+    @property
+    def has_remote_items(self) -> bool:
+        """Whether an item is a URI."""
+        return any(is_uri(path) for files in self.items.values() for path in files)
+
+
+def are_clips(tasks: Sequence[Task]) -> bool:
+    """Return whether all tasks classify clips."""
+    return all(isinstance(task, ClassifyClip) for task in tasks)
+
+
+def manifest_among(paths: Sequence[str], *, sampled: bool) -> str:
+    """Return the input if it is one list, shard, remote folder or remote video, which the cluster reads. Else empty.
+
+    Raises:
+        UsageError: there are several lists or remote folders. Local lists among media are just sidecars.
+    """
+    lists = [path for path in paths if _is_list(path)]
+    if len(paths) == 1:
+        (path,) = paths
+        if is_uri(path) and not _is_web(path) and not (lists or suffix_of(path)):
+            return f"{path}/"
+        return path if lists or (is_uri(path) and (sampled or _names_videos(path))) else ""
+    if lists and (len(lists) == len(paths) or any(map(is_uri, lists))):
+        raise UsageError(
+            f"{_without_login(lists[0])!r} is a list or a remote folder, so it must be the only input; "
+            "to read several, pass one quoted glob such as 'lists/*.csv'"
+        )
+    return ""
+
+
+def manifest_uri(location: str) -> str:
+    """Return a manifest's URI, or raise UsageError if it is a relative path that does not exist."""
+    # An absolute path may exist only on the scheduler's machine.
+    is_relative = not (is_uri(location) or location.startswith("/"))
+    if is_relative and not (has_magic(location) or has_braces(location) or Path(location).expanduser().exists()):
+        raise UsageError(f"the manifest {location!r} does not exist")
+    return to_uri(location)
+
+
+def choose(
+    inputs: Sequence[str] | Manifest,
+    tasks: Sequence[Task],
+    outputs: Sequence[Path],
+    *,
+    sampled: bool,
+    is_column: bool = False,
+) -> Selection:
+    """Decide what a run processes.
+
+    Args:
+        inputs: a manifest, or files, folders, globs and the URIs of media.
+        tasks: the tasks to run.
+        outputs: the folders that the run writes to.
+        sampled: whether a frame option was given. Named files are then videos, and no video is a single clip.
+        is_column: whether the inputs are data. Each file then has a result under its exact name, even if it is missing.
+
+    Raises:
+        UsageError: the models or options do not fit the files.
+        MediaNotFoundError: a path does not exist.
+        InvalidMediaError: there is no file for these models.
+    """
+    if isinstance(inputs, Manifest):
+        return Selection({}, [], [], [], sampled or (_names_videos(inputs.uri) and not are_clips(tasks)))
+    named_as = FileKind.VIDEO if sampled or are_clips(tasks) else None
+    found = _select(inputs, _find(inputs, named_as, outputs, is_column=is_column), tasks, sampled=sampled)
+    if found.items and found.videos and find_spec("av") is None:
+        note = f"skipped {counted(len(found.videos), 'video')}: they need PyAV; run pip install '.[video]' in a clone"
+        return replace(found, videos=[], skipped=[note, *found.skipped])
+    return found
+
+
+def named_by_location(locations: Sequence[str], *, room: int = 0) -> list[str]:
+    """Return the ids of paths and URIs, as `item_ids` does. Results show them, so they have no password."""
+    ids = list(item_ids(map(_without_login, locations), room=room))
+    if len(ids) < len(locations):
+        raise UsageError("two URIs differ only in their user name or password; pass each file once")
+    return ids
+
+
+def _without_login(location: str) -> str:
+    return re.sub(rf"^(\w+://){NO_CONTAINER}[^/]*@", r"\1", location) if "@" in location else location
+
+
+def _is_web(location: str) -> bool:
+    return location.lower().startswith(("http:", "https:"))
+
+
+def _suffix(location: str) -> str:
+    return suffix_of(re.split("[?#]", location)[0] if _is_web(location) else location)
+
+
+def _names_videos(location: str) -> bool:
+    return _suffix(location) in VIDEO_SUFFIXES
+
+
+def _is_list(location: str) -> bool:
+    if not is_uri(location):
+        return _suffix(location) in _LISTS and not Path(location).is_dir()
+    is_folder = not _is_web(location) and (location.endswith("/") or "*" in location or "?" in location)
+    return is_folder or _suffix(location) in _LISTS or has_braces(location)
+
+
+def _find(paths: Sequence[str], named_as: FileKind | None, outputs: Sequence[Path], *, is_column: bool) -> Inputs:
+    """Search the local paths, and add the inputs that are taken as they are written."""
+    literal = dict.fromkeys(path for path in paths if is_uri(path) or (is_column and _is_media_file(path)))
+    inputs = discover([path for path in paths if path not in literal], named_as=named_as, outputs=outputs)
+    for path in list(inputs.named) if literal else ():  # `discover` may have taken a sidecar for the only input
+        if (kind := kind_of(path)) in (FileKind.SIDECAR, FileKind.ARCHIVE, FileKind.SHARD):
+            inputs.left[path] = kind
+    for path in map(slashed, literal):
+        inputs.left[path] = named_as or (FileKind.VIDEO if _names_videos(path) else FileKind.IMAGE)
+        inputs.named.add(path)
+    return inputs
+
+
+def _is_media_file(path: str) -> bool:
+    if kind_of(path) not in (FileKind.IMAGE, FileKind.VIDEO) or os.path.isdir(path):  # noqa: PTH112 - never raises
+        return False
+    return not has_magic(path) or os.path.lexists(path)
+
+
+def _select(paths: Sequence[str], inputs: Inputs, tasks: Sequence[Task], *, sampled: bool) -> Selection:
+    clips = {isinstance(task, ClassifyClip) for task in tasks}
+    flows = {isinstance(task, EstimateFlow) for task in tasks}
+    as_clips = clips == {True} and not sampled
+    videos = [] if as_clips else inputs.take(FileKind.VIDEO)
+    files: Sequence[tuple[str, ...]] = []
+    if as_clips:
+        files = [(path,) for path in inputs.take(FileKind.VIDEO)]
+    elif clips == {False} and flows == {True}:
+        files = inputs.take_pairs()
+    elif clips == flows == {False}:
+        files = [(path,) for path in inputs.take(FileKind.IMAGE)]
+    elif not videos and not sampled:
+        raise UsageError("image, clip and optical flow models need separate jobs")
+    if sampled and not videos:
+        raise UsageError("--frame-step, --frames-per-second, --key-frames and --track are for videos")
+    if not files and not videos:
+        if FileKind.UNPAIRED in inputs.left.values():
+            raise UsageError("optical flow needs at least two images in one folder")
+        raise inputs.nothing_found(paths, "videos" if as_clips else "images or videos")
+    failures = [(path, f"cannot read {path}: {unreadable(Path(path))}") for path in inputs.take(FileKind.UNREADABLE)]
+    items = dict(zip(named_by_location([item[0] for item in files]), files, strict=True))
+    return Selection(items, videos, failures, inputs.skipped())

@@ -1,0 +1,70 @@
+"""What happens to a run's jobs on Ctrl-C."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from zoofleet._portable import path_of
+from zoofleet._terminal.console import escape, stderr
+from zoofleet._terminal.job_status import wait_for_output
+from zoofleet.errors import ZoofleetError
+
+if TYPE_CHECKING:
+    from zoofleet import Client, Job
+
+
+@contextmanager
+def cancelled_on_interrupt(client: Client, jobs: Sequence[Job]) -> Iterator[None]:
+    """Let the jobs of a temporary cluster write their finished results if the block is interrupted."""
+    outputs = [job.name for job in jobs if job.output is not None]
+    try:
+        yield
+    except KeyboardInterrupt:
+        try:
+            stderr().print("\n[yellow]Stopped; the results are incomplete.[/]")
+            if outputs:
+                stderr().print("Writing the finished results. Press Ctrl-C again to discard them.")
+        finally:  # a closed terminal also closes the pipes of its commands
+            _write_finished(client.address, outputs)
+        if parts := [each.uri for job in jobs if (each := job.output) and each.format.name != "DELTA"]:
+            advice = f"rerun with another output folder and --skip-done {shlex.quote(path_of(parts[0]))}"
+        else:
+            advice = "run the same command again"
+        stderr().print(f"To continue, {escape(advice)}.", soft_wrap=True)
+        raise
+    except BaseException:
+        _write_finished(client.address, outputs)
+        raise
+
+
+def _write_finished(address: str, names: Sequence[str]) -> None:
+    """Cancel jobs, and wait for their outputs."""
+    from zoofleet import Client
+
+    # Without retries: a batch system may have stopped the cluster too.
+    with Client(address, retry_timeout=0) as client:
+        for name in names:
+            try:
+                client.cancel_job(name)
+                if (output := wait_for_output(client, name).output) is not None and output.error is not None:
+                    raise output.error
+            except ZoofleetError as error:
+                stderr().print(f"The latest results were not written: {escape(str(error))}", soft_wrap=True)
+
+
+@contextmanager
+def interruptible(*names: str) -> Iterator[None]:
+    """On Ctrl-C, say that these jobs keep running."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        for name in names:
+            stderr().print(
+                f"\n[yellow]Stopped watching; the job keeps running.[/] Follow it with [bold]zoofleet jobs watch "
+                f"{name}[/], or stop it with [bold]zoofleet jobs cancel {name}[/].",
+                soft_wrap=True,
+            )
+        raise

@@ -1,0 +1,62 @@
+"""The video jobs that a temporary cluster has kept from an interrupted `submit` into a Delta table."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from zoofleet import Client, Job
+from zoofleet._client.outputs import video_outcomes
+from zoofleet._runs.markers import pinned_weights
+from zoofleet._runs.report import Report
+from zoofleet._runs.resuming import may_exist
+from zoofleet._runs.submission import Submission
+from zoofleet._terminal.console import counted, notice, warn
+
+_POLL_SECONDS: Final = 0.1
+
+
+def take_over(client: Client, submission: Submission) -> list[Job]:
+    """Return the kept jobs that must end before a new one can start. Those with outdated weights are cancelled."""
+    jobs = [job for job in client.list_jobs() if job.of_videos]
+    if submission.destination.is_local_table and not submission.destination.folder.exists():
+        for job in jobs:
+            _abandon(client, job)
+        return []
+    for job in jobs:
+        if {task.model for task in job.tasks if task.model_name} <= set(pinned_weights(client, submission)):
+            notice(f"Resuming {job.name}.")
+        elif not job.finished:
+            client.cancel_job(job.name)
+    return jobs
+
+
+def report_leftovers(jobs: Sequence[Job], report: Report) -> None:
+    """Report the errors and missing videos of kept jobs that are still in the table.
+
+    The new job replaces most errors, but it does not list a deleted file, and a recording skips a damaged one.
+    """
+    if not jobs or jobs[0].output is None:
+        return
+    rows = video_outcomes(jobs[0].output.uri, [job.name for job in jobs])
+    errors = [(row["video"], row["error"]["message"]) for row in rows if row["error"]]
+    if errors:
+        notice("The table keeps these errors of the resumed job:")
+        for video, error in errors:
+            report.add(video, error)
+        report.print_failures()
+    if gone := {row["video"] for row in rows if not may_exist(row["source"] or "")}:
+        warn(
+            f"the table has rows of {counted(len(gone), 'deleted or renamed video')}, such as {min(gone)}; "
+            "to remove them, run again with --prune"
+        )
+
+
+def _abandon(client: Client, job: Job) -> None:
+    """Delete a job as soon as the scheduler misses its table, which it would wait for as for an unmounted disk."""
+    if not job.finished:
+        client.cancel_job(job.name)
+    while (output := client.get_job(job.name).output) and not (output.error or output.end_time):
+        time.sleep(_POLL_SECONDS)
+    client.delete_job(job.name)

@@ -1,0 +1,101 @@
+"""Describes a submission in its folder's marker, and compares it with the marker of an interrupted run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from zoofleet import Client
+from zoofleet._catalog import ModelName
+from zoofleet._media.discovery import FileKind, discover
+from zoofleet._outputs.updates.unfinished import Unfinished
+from zoofleet._portable import path_of
+from zoofleet._runs.identity import digest
+from zoofleet._runs.plan import Plan, Resume
+from zoofleet._runs.queueing import QueuedJob
+from zoofleet._runs.submission import Submission
+from zoofleet._values.tasks import models_of
+from zoofleet._wire.sources import LocalSources
+from zoofleet.errors import ZoofleetError
+
+_DEFAULT_DRAWING: Final = (True, False, None)
+
+
+def describe(client: Client, submission: Submission, plan: Plan) -> Unfinished:
+    """Return the marker of a submission, without its jobs. Call this before its videos are read."""
+    drawing = _drawing(submission)
+    marker = Unfinished(_command(submission, drawing), inputs=submission.identity.inputs, drawing=drawing)
+    if submission.files.videos or plan.resume is Resume.FOLLOW:
+        files = submission.files.videos or _manifest_files(submission)
+        return replace(marker, videos=version_of(client, submission, files))
+    return marker
+
+
+def with_jobs(marker: Unfinished, jobs: Sequence[QueuedJob]) -> Unfinished:
+    """Return a marker with the jobs that were queued."""
+    marker = replace(marker, jobs=[each.job.name for each in jobs])
+    videos = jobs[-1].videos
+    return marker if videos is None else replace(marker, seconds=videos.seconds, last_frames=videos.last_frames)
+
+
+def is_repeated(earlier: Unfinished, submission: Submission) -> bool:
+    """Return whether a submission has the tasks of an interrupted run, and some of its inputs."""
+    drawings = [earlier.drawing] if earlier.drawing else [_drawing(submission), _DEFAULT_DRAWING]
+    has_tasks = any(earlier.command == _command(submission, each) for each in drawings)
+    return has_tasks and (not earlier.inputs or submission.identity.overlaps(earlier.inputs))
+
+
+def draws_more(earlier: Unfinished, submission: Submission) -> bool:
+    """Return whether the finished results of an interrupted run may lack annotations that are now wanted."""
+    images, videos, limit = earlier.drawing or _drawing(submission)
+    has_images = images and limit in (None, submission.annotate_limit)
+    lacks_videos = submission.annotates_videos and bool(submission.files.videos) and not videos
+    return lacks_videos or (submission.annotates_images and not has_images)
+
+
+def version_of(client: Client, submission: Submission, files: list[str]) -> str:
+    """Return a hash of the current versions of some files and of a submission's weights."""
+    return digest(files, list(map(LocalSources().identity, files)), *pinned_weights(client, submission))
+
+
+def pinned_weights(client: Client, submission: Submission) -> Iterator[str]:
+    """Yield the digests that the names of custom weights stand for now."""
+    for model in models_of(submission.tasks):
+        if ModelName.parse(model).is_custom:
+            yield client.get_weights(model, tenant=submission.options["tenant"]).pinned_model
+
+
+def _drawing(submission: Submission) -> tuple[bool, bool, int | None]:
+    return submission.annotates_images, submission.annotates_videos, submission.annotate_limit
+
+
+def _command(submission: Submission, drawing: Sequence[Any]) -> str:
+    return digest(
+        Path.cwd(),
+        submission.manifest,
+        _list_version(submission),
+        submission.video_tasks,
+        submission.options["tenant"],
+        submission.options["skip_done"],
+        tuple(drawing),
+    )
+
+
+def _list_version(submission: Submission) -> object:
+    """Return the version of a local list or shard, if no other check would notice that it has changed."""
+    if submission.manifest is None or not submission.skips_other_outputs:
+        return None
+    path = path_of(submission.manifest.uri)
+    return None if path.endswith("/") else LocalSources().identity(path)
+
+
+def _manifest_files(submission: Submission) -> list[str]:
+    """Return the list, shards or media that a manifest's URI names, if they are on this machine."""
+    if submission.manifest is not None and submission.manifest.uri.startswith("file:"):
+        with suppress(ZoofleetError):
+            found = discover([path_of(submission.manifest.uri)], outputs=[submission.destination.folder])
+            return [path for path, kind in found.left.items() if kind not in (FileKind.OUTPUT, FileKind.HIDDEN)]
+    return []

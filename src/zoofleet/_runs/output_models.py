@@ -1,0 +1,66 @@
+"""Finds the names under which `submit`'s model files write to a local folder or table.
+
+The scheduler does the same for any table, but cannot see the other model files on this machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from zoofleet import Task
+from zoofleet._catalog.file_names import FileName
+from zoofleet._client.skip_done import list_local, open_local
+from zoofleet._model_files.identify import neighbor_versions
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
+from zoofleet._outputs.updates.model_history import ModelHistory, located, needing_classes
+from zoofleet._outputs.updates.stored_models import models_in_lines, models_in_table
+from zoofleet._runs.cluster import Cluster
+from zoofleet._runs.destination import Destination
+from zoofleet._terminal.console import warn
+from zoofleet.errors import ZoofleetError
+
+
+def named_for_output(
+    cluster: Cluster, tasks: Sequence[Task], texts: Sequence[str], destination: Destination, *, merges: bool
+) -> list[Task]:
+    """Return tasks with the names that their results get. `texts` are their models as the user wrote them."""
+    arguments = {task.model: text for task, text in zip(tasks, texts, strict=True)}
+    models, tenant = located(arguments), cluster.tenant
+    stored = _stored(destination, merges=merges) if models else {}
+    if not stored or set(models) <= stored.keys():
+        return list(tasks)
+    with cluster.connect() as client:
+        digests = {each.model: each.pinned_model for each in client.list_weights(tenant=tenant)}
+        classes = dict(stored)
+        for name in needing_classes(models, stored, digests):
+            classes[name] = set(client.get_weights(str(name), tenant=tenant).categories)
+
+    def is_elsewhere(model: FileName, other: FileName) -> bool:
+        return other.version in neighbor_versions(arguments[str(model)])
+
+    namings = ModelHistory(stored, classes, located(digests), is_elsewhere).namings(models)
+    for naming in namings.values():
+        if naming.warning:
+            warn(naming.warning)
+    # The scheduler leaves the names of pinned tasks alone. A folder's other tasks stay as a resumed run will have them.
+    pinned = {
+        model: str(each.name) for model, each in namings.items() if destination.is_table or str(each.name) != model
+    }
+    return [
+        replace(task, model=digests[task.model], model_name=pinned[task.model]) if task.model in pinned else task
+        for task in tasks
+    ]
+
+
+def _stored(destination: Destination, *, merges: bool) -> dict[FileName, set[str]]:
+    folder = destination.folder
+    with suppress(ZoofleetError):  # creating the job reports an output that cannot be read
+        if destination.is_local_table:
+            return models_in_table(lambda name: open_local(str(folder / name)), partial(list_local, folder))
+        if merges and destination.output is None:
+            with open_local(str(folder / RESULTS_FILE)) as lines:
+                return models_in_lines(lines)
+    return {}

@@ -1,0 +1,138 @@
+"""Decides how a submission runs: the route of each job, how it resumes, and what is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from zoofleet import Client, OutputFormat
+from zoofleet._portable import WINDOWS
+from zoofleet._runs.submission import Submission
+from zoofleet._wire.levels import READ_ERRORS
+from zoofleet._wire.locations import is_uri
+from zoofleet.errors import UnimplementedError, UsageError
+
+
+class Route(Enum):
+    """How a job's media reach the cluster."""
+
+    UPLOAD = auto()
+    IN_PLACE = auto()
+    """The client lists them in a manifest, and the cluster reads them."""
+    MANIFEST = auto()
+
+
+class Resume(Enum):
+    """How a repetition continues the run."""
+
+    SKIP = auto()
+    """New jobs skip the finished results in the folder."""
+    FOLLOW = auto()
+    """The same job is read again."""
+    TABLE = auto()
+    """The scheduler skips the rows that the table has."""
+    NEVER = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Capabilities:
+    """What a cluster can do.
+
+    Attributes:
+        reads_local_files: whether it can read this machine's files.
+        stores_read_errors: whether an upload can give an unreadable file its error as a result.
+    """
+
+    reads_local_files: bool = False
+    stores_read_errors: bool = False
+
+    @classmethod
+    def of(cls, client: Client) -> Capabilities:
+        """Ask the scheduler."""
+        try:
+            limits = client.get_upload_limits()
+        except (UnimplementedError, OSError):
+            return cls()
+        return cls(limits.reads_local_files and not WINDOWS, limits.feature_level >= READ_ERRORS)
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """How a submission runs.
+
+    Attributes:
+        items: the route of the job of images, clips or pairs. None if there is no such job.
+        videos: the same for the job of videos.
+        warnings: how the results may differ from what the user expects.
+    """
+
+    items: Route | None
+    videos: Route | None
+    resume: Resume
+    cluster: Capabilities
+    warnings: tuple[str, ...]
+
+
+def make_plan(submission: Submission, cluster: Capabilities) -> Plan:
+    """Return the plan of a submission on a cluster, or raise UsageError. This reads and changes nothing."""
+    items, videos = _item_route(submission, cluster), _video_route(submission, cluster)
+    if submission.annotates_videos and (videos is Route.MANIFEST or _has_remote_videos(submission)):
+        raise UsageError("--annotate is for videos on this machine, given by their paths")
+    return Plan(items, videos, _resume(submission, cluster), cluster, tuple(_warnings(submission, videos)))
+
+
+def _item_route(submission: Submission, cluster: Capabilities) -> Route | None:
+    files = submission.files
+    if submission.manifest is not None:
+        return None if files.manifest_has_videos else Route.MANIFEST
+    if not files.items:
+        return None
+    in_place = cluster.reads_local_files and submission.is_large and not files.has_remote_items
+    return Route.IN_PLACE if in_place else Route.UPLOAD
+
+
+def _video_route(submission: Submission, cluster: Capabilities) -> Route | None:
+    if not submission.files.videos:
+        return Route.MANIFEST if submission.files.manifest_has_videos else None
+    if _has_remote_videos(submission):
+        if not cluster.reads_local_files:
+            raise UsageError(
+                "on a remote cluster, a video's URI must be the only input; for several videos, pass a glob such as "
+                "'s3://bucket/*.mp4', or a list that the cluster can read"
+            )
+        return Route.IN_PLACE
+    # Only ranges continue the tracks of earlier jobs, and they need a manifest and an output.
+    output = submission.destination.output
+    can_continue = submission.is_one_recording and output is not None and output.format is not OutputFormat.COCO
+    return Route.IN_PLACE if can_continue and cluster.reads_local_files else Route.UPLOAD
+
+
+def _has_remote_videos(submission: Submission) -> bool:
+    return any(map(is_uri, submission.files.videos))
+
+
+def _resume(submission: Submission, cluster: Capabilities) -> Resume:
+    if not submission.destination.is_written_here:
+        return Resume.TABLE if submission.destination.is_table else Resume.NEVER
+    if submission.is_one_recording:  # it needs all of its files
+        return Resume.FOLLOW
+    if submission.manifest is None or submission.merges:
+        return Resume.SKIP
+    # The scheduler must read the folder, and the run must be able to notice that the manifest has lost an item.
+    is_checked = submission.manifest.uri.startswith("file:") or not submission.skips_other_outputs
+    return Resume.SKIP if cluster.reads_local_files and is_checked else Resume.FOLLOW
+
+
+def _warnings(submission: Submission, videos: Route | None) -> Iterator[str]:
+    is_table = submission.destination.is_table
+    if videos is Route.UPLOAD and submission.is_one_recording and is_table:
+        yield (
+            "the cluster cannot read the videos in place, so tracks and totals do not continue from earlier runs; "
+            "to continue them, pass a folder or bucket that the cluster can read as --manifest"
+        )
+    if submission.has_time_range and submission.merges and not is_table:
+        yield (
+            "each video in the time range replaces all of its earlier results in the output, also those outside the "
+            "range; to keep them, use --output-format delta"
+        )

@@ -1,0 +1,161 @@
+"""Queues the jobs of a submission by the routes of its plan."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Final, cast
+
+from zoofleet import Client, Item, Job, Manifest, Task, Videos, VideoTask
+from zoofleet._client.items import PendingManifest
+from zoofleet._runs.inputs import named_by_location
+from zoofleet._runs.plan import Plan, Route
+from zoofleet._runs.sending import Upload, new_manifest_path, write_manifest
+from zoofleet._runs.submission import JobOptions, Submission
+from zoofleet._terminal.console import Bar, progress, stderr, warn
+from zoofleet._terminal.job_status import print_failures, queueing_notice
+from zoofleet._values.video_names import order_of
+from zoofleet._wire.limits import SEGMENT_ID_BYTES
+from zoofleet._wire.locations import to_uri
+from zoofleet.errors import (
+    DeadlineExceededError,
+    FailedPreconditionError,
+    NotFoundError,
+    PermissionDeniedError,
+    ResourceExhaustedError,
+    ZoofleetError,
+)
+
+_MAX_WARNINGS: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class QueuedJob:
+    """A queued job.
+
+    Attributes:
+        job: the job.
+        unsent: the id and the error of each unreadable path that the job lacks.
+        unreadable: the same for files whose results in the job are these errors.
+        videos: the job's videos, if they are on this machine.
+        manifest: the manifest that was written for the job, if any.
+    """
+
+    job: Job
+    unsent: Sequence[tuple[str, str]] = ()
+    unreadable: Sequence[tuple[str, str]] = ()
+    videos: Videos | None = None
+    manifest: Path | None = None
+
+
+class NotSharedError(FailedPreconditionError):
+    """The cluster turns out not to see this machine's files, as behind a tunnel. The run needs a new plan."""
+
+
+def queue_jobs(
+    client: Client, submission: Submission, plan: Plan, followed: QueuedJob | None = None
+) -> list[QueuedJob]:
+    """Queue all jobs of a submission, or none. `followed` is one of them that exists already.
+
+    Raises:
+        NotSharedError: the route `IN_PLACE` does not work.
+    """
+    if submission.manifest is not None:
+        return [followed or _queue_manifest(client, submission, submission.manifest)]
+    jobs = [_queue_items(client, submission, plan)] if plan.items else []
+    try:
+        if plan.videos:
+            jobs.append(followed or _queue_videos(client, submission, plan))
+    except BaseException:
+        for each in jobs:
+            with suppress(ZoofleetError):
+                client.cancel_job(each.job.name)
+        raise
+    return [replace(jobs[0], unsent=[*submission.files.failures, *jobs[0].unsent]), *jobs[1:]]
+
+
+def _queue_manifest(client: Client, submission: Submission, manifest: Manifest) -> QueuedJob:
+    if manifest.uri.startswith("file:") or submission.merges:
+        # Not earlier: until the folder exists, `to_uri` takes a name such as `out[1]` for a pattern.
+        manifest = replace(
+            manifest, result_folders=(*manifest.result_folders, to_uri(f"{submission.destination.folder}/"))
+        )
+    tasks = submission.video_tasks if submission.files.manifest_has_videos else submission.tasks
+    with queueing_notice():
+        return QueuedJob(client.create_job(manifest, tasks, **submission.options))
+
+
+def _queue_items(client: Client, submission: Submission, plan: Plan) -> QueuedJob:
+    if plan.items is Route.UPLOAD:
+        return _upload(client, submission, plan)
+    return _queue_in_place(client, submission.files.items, submission.tasks, submission.options)
+
+
+def _queue_videos(client: Client, submission: Submission, plan: Plan) -> QueuedJob:
+    options, videos = _video_options(submission), submission.files.videos
+    if plan.videos is Route.UPLOAD:
+        return _upload_videos(client, submission, options)
+    paths = dict(zip(named_by_location(videos, room=SEGMENT_ID_BYTES), videos, strict=True))
+    recording = submission.video_tasks[0].recording
+    names = sorted(paths, key=lambda name: order_of(name, recording.layout if recording else ""))
+    return _queue_in_place(client, {name: (paths[name],) for name in names}, submission.video_tasks, options)
+
+
+def _queue_in_place(
+    client: Client, items: dict[str, tuple[str, ...]], tasks: Sequence[Task | VideoTask], options: JobOptions
+) -> QueuedJob:
+    with ExitStack() as cleanup:
+        try:
+            manifest = new_manifest_path()
+            cleanup.callback(manifest.unlink, missing_ok=True)
+            listed = PendingManifest(manifest.as_uri(), write=partial(write_manifest, manifest, items))
+            with queueing_notice():
+                job = client.create_job(listed, tasks, **options)
+        except DeadlineExceededError:  # also an OSError
+            raise
+        except (NotFoundError, PermissionDeniedError, OSError) as error:
+            raise NotSharedError(str(error)) from error
+        cleanup.pop_all()
+    stderr().print("The cluster reads the files in place; do not move them until the job has finished.", soft_wrap=True)
+    return QueuedJob(job, manifest=manifest)
+
+
+def _upload(client: Client, submission: Submission, plan: Plan) -> QueuedJob:
+    with progress() as bars, queueing_notice(lambda: sum(task.completed for task in bars.tasks)):
+        bar = Bar(bars, "Sending", len(submission.files.items), "items")
+        upload = Upload(submission.files.items, bar.show, sends_errors=plan.cluster.stores_read_errors)
+        items = cast("Iterable[Item]", upload)  # the client also sends messages as they are
+        try:
+            job = client.create_job(items, submission.tasks, **submission.options)
+        except ResourceExhaustedError:
+            stderr().print("If the cluster can read the files, pass their folder or bucket with --manifest instead.")
+            raise
+        except ZoofleetError:
+            print_failures(upload.failures)  # they explain a job without items
+            raise
+    if plan.cluster.stores_read_errors:
+        return QueuedJob(job, unreadable=upload.failures)
+    return QueuedJob(job, unsent=upload.failures)
+
+
+def _video_options(submission: Submission) -> JobOptions:
+    options = submission.options
+    # A folder of parts holds one job's output; dataset readers ignore names with `_`.
+    if submission.files.items and (output := options["output"]) is not None and not submission.destination.is_table:
+        return options | {"output": replace(output, uri=f"{output.uri.rstrip('/')}/_videos")}
+    return options
+
+
+def _upload_videos(client: Client, submission: Submission, options: JobOptions) -> QueuedJob:
+    paths = submission.files.videos
+    videos = Videos(paths)
+    with progress() as bars:
+        bar = Bar(bars, "Sending", len(paths), "videos")
+        job = client.create_job(videos, submission.video_tasks, **options)
+        bar.show(len(paths))
+    for warning in videos.warnings[:_MAX_WARNINGS]:
+        warn(warning)
+    return QueuedJob(job, videos=videos)

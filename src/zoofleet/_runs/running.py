@@ -1,0 +1,181 @@
+"""Runs a request: plans it, queues its jobs, follows them and writes their results."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from functools import partial
+
+from zoofleet import Client
+from zoofleet._outputs.updates.unfinished import Unfinished
+from zoofleet._portable import shell_word
+from zoofleet._runs import kept_jobs, markers
+from zoofleet._runs.cluster import Cluster
+from zoofleet._runs.collecting import await_output, collect, finish_folder
+from zoofleet._runs.interrupts import cancelled_on_interrupt, interruptible
+from zoofleet._runs.plan import Capabilities, Plan, Resume, make_plan
+from zoofleet._runs.queueing import NotSharedError, QueuedJob, queue_jobs
+from zoofleet._runs.report import Report
+from zoofleet._runs.resuming import Resumed, resume
+from zoofleet._runs.submission import Request, Submission, prepare
+from zoofleet._runs.tables import in_turn
+from zoofleet._terminal.answers import print_folder_answers, print_threshold
+from zoofleet._terminal.console import escape, notice, stderr, stdout, warn
+from zoofleet._terminal.job_status import WaitNotices
+from zoofleet.errors import NotFoundError, PermissionDeniedError
+
+
+def run(cluster: Cluster, request: Request) -> Report:
+    """Run a request to its end, or only queue it if it detaches. Errors of items and jobs are in the report.
+
+    Raises:
+        UsageError: the inputs, tasks and output do not fit together. Nothing was queued.
+        ZoofleetError, OSError: the jobs cannot be queued, or their results cannot be read or written.
+    """
+    submission = prepare(cluster, request)
+    with cluster.connect() as client, cluster.reporting_devices(submission.tasks):
+        runner = _Runner(cluster, client, submission)
+        print_threshold(submission.video_tasks)
+        if submission.detach:
+            report = runner.detach()
+        else:
+            report = runner.into_folder() if submission.destination.is_written_here else runner.with_output()
+    cluster.release_jobs()
+    for line in submission.files.skipped:
+        (stderr() if submission.detach else stdout()).print(escape(line), soft_wrap=True)
+    return report
+
+
+class _CannotResumeError(Exception):
+    """The finished results of an interrupted run turn out to be unusable."""
+
+
+class _Runner:
+    """Carries out the plan of one submission."""
+
+    def __init__(self, cluster: Cluster, client: Client, submission: Submission) -> None:
+        self._cluster = cluster
+        self._client = client
+        self._submission = submission
+        self._destination = submission.destination
+        self._plan = self._announced_plan(Capabilities.of(client))
+
+    def detach(self) -> Report:
+        """Queue the jobs, and print their names."""
+        report = Report()
+        for queued in self._queue(Resumed()):
+            name = queued.job.name
+            stdout().print(name)
+            stderr().print(f"Queued. Collect it with [bold]zoofleet jobs results {name} --follow --out DIR[/].")
+            WaitNotices().show(queued.job)
+            for item, error in queued.unreadable:
+                report.add(item, error)
+            report.add_unsent(queued.unsent)
+        report.print_failures()
+        return report
+
+    def with_output(self) -> Report:
+        """Wait for the scheduler to write the results."""
+        kept = kept_jobs.take_over(self._client, self._submission) if self._cluster.is_temporary else []
+        if kept:
+            self._await_outputs(list(map(QueuedJob, kept)))
+            notice("Checking for new and changed files.")
+        report = self._await_outputs(self._queue(Resumed()))
+        if not report.incomplete:
+            self._destination.check_table()
+        if all(job.output and not job.output.error for job in report.jobs):  # or the table may be unreadable
+            kept_jobs.report_leftovers(kept, report)
+        return report
+
+    def into_folder(self) -> Report:
+        """Write the results on this machine, after those of an interrupted run."""
+        client, submission, is_temporary = self._client, self._submission, self._cluster.is_temporary
+        marker = markers.describe(client, submission, self._plan)
+        resumed = resume(client, submission, self._plan, marker, is_temporary=is_temporary)
+        if is_temporary and resumed.followed is None:
+            for job in client.list_jobs():  # kept for a folder that was deleted or replaced
+                if not job.finished:
+                    client.cancel_job(job.name)
+        earlier = Unfinished.read(self._destination.folder)
+        try:
+            report = self._write_folder(marker, resumed)
+        except _CannotResumeError as error:
+            notice(f"Starting again: {error}.")
+            report = self._write_folder(marker, Resumed())
+        finish_folder(client, self._destination, report, earlier)
+        if not report.kept_earlier:
+            print_folder_answers(self._destination.folder, submission.files.items if submission.merges else ())
+            self._suggest_retry(report)
+        return report
+
+    def _announced_plan(self, capabilities: Capabilities) -> Plan:
+        plan = make_plan(self._submission, capabilities)
+        for warning in plan.warnings:
+            warn(warning)
+        return plan
+
+    def _await_outputs(self, jobs: Sequence[QueuedJob]) -> Report:
+        report = Report()
+        with self._following(jobs):
+            for queued in jobs:
+                await_output(self._client, queued, report)
+        return report
+
+    def _write_folder(self, marker: Unfinished, resumed: Resumed) -> Report:
+        submission, report = self._submission, Report()
+        # Locked first, so that a second run queues nothing.
+        with closing(submission.open_writer(resumes=bool(resumed.count))) as writer:
+            writer.count_drawn(resumed.picture_count)
+            try:
+                jobs = self._queue(resumed)
+            except (NotFoundError, PermissionDeniedError) as error:
+                # Behind a tunnel, the scheduler cannot read the folder. Any other cause fails the next attempt too.
+                if resumed.count and submission.manifest is not None:
+                    raise _CannotResumeError(str(error)) from error
+                raise
+            with self._following(jobs):
+                writer.file.mark_unfinished(markers.with_jobs(marker, jobs))
+                for queued in jobs:
+                    collect(self._client, queued, writer, report, submission, is_last=queued is jobs[-1])
+        if resumed.has_leftovers(submission, report.jobs, writer.file.replaced_count):
+            raise _CannotResumeError("the input no longer has some items of the interrupted run")
+        return report
+
+    def _queue(self, resumed: Resumed) -> list[QueuedJob]:
+        queue = partial(queue_jobs, self._client, resumed.skipping(self._submission), self._plan, resumed.followed)
+        try:
+            waits = self._plan.resume is Resume.TABLE and not self._submission.detach
+            return in_turn(self._client, queue) if waits else queue()
+        except NotSharedError:
+            self._plan = self._announced_plan(replace(self._plan.cluster, reads_local_files=False))
+        except KeyboardInterrupt:
+            stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
+            raise
+        return self._queue(resumed)
+
+    @contextmanager
+    def _following(self, jobs: Sequence[QueuedJob]) -> Iterator[None]:
+        """Handle an interruption of the block, which follows jobs to their end."""
+        if self._cluster.is_temporary:
+            # No output has a part of a video, so the repeated run needs the job itself.
+            stopped = [each.job for each in jobs if not each.job.of_videos or self._plan.resume is Resume.NEVER]
+            if len(stopped) < len(jobs):
+                self._cluster.keep_jobs()
+            handling = cancelled_on_interrupt(self._client, stopped)
+        else:
+            handling = interruptible(*(each.job.name for each in jobs))
+        with handling:
+            yield
+        for queued in jobs:
+            if queued.manifest is not None:
+                queued.manifest.unlink(missing_ok=True)
+
+    def _suggest_retry(self, report: Report) -> None:
+        if self._plan.resume is not Resume.SKIP:
+            return
+        if report.incomplete:
+            notice("The results are incomplete. To continue, repeat the run.")
+        elif report.error_count and not self._submission.merges:
+            out = shell_word(self._destination.file or self._destination.folder)
+            notice(f"To retry only the failed items, repeat the run with --skip-done {out}")

@@ -1,0 +1,141 @@
+"""The two forms in which local items reach the cluster: an upload, and a manifest of their paths."""
+
+from __future__ import annotations
+
+import json
+import os
+import tempfile
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zoofleet import Item, Uri
+from zoofleet._client.skip_done import Skipper
+from zoofleet._media.sources import read_error
+from zoofleet._outputs.updates.identity import needs_by_source
+from zoofleet._portable import file_uri
+from zoofleet._wire.locations import is_uri
+from zoofleet._wire.sources import LocalSources
+from zoofleet._wire.status import to_status
+from zoofleet.errors import InvalidMediaError, UnavailableError, ZoofleetError
+from zoofleet.v1 import vision_pb2
+
+_FILE_OVERHEAD: Final = 4096
+"""Bytes that each file counts beyond its size, so that very many tiny files are a large upload too."""
+
+_MANIFEST_SECONDS: Final = 90 * 86400
+"""Age at which the manifests of detached jobs are removed."""
+
+
+class Upload:
+    """The items of a job. It can be iterated again, so that the client can retry the upload.
+
+    Args:
+        items: the paths or URIs of each item by its id.
+        on_sent: called after each item with the number of items so far.
+        sends_errors: whether an unreadable file is sent as its error. If not, it is left out.
+
+    Attributes:
+        failures: the id and the error of each unreadable item.
+    """
+
+    def __init__(
+        self, items: dict[str, tuple[str, ...]], on_sent: Callable[[int], None], *, sends_errors: bool
+    ) -> None:
+        self._items = items
+        self._on_sent = on_sent
+        self._sends_errors = sends_errors
+        self.failures: list[tuple[str, str]] = []
+
+    def __iter__(self) -> Iterator[Item | vision_pb2.Item]:
+        self.failures.clear()
+        for count, (item_id, files) in enumerate(self._items.items(), 1):
+            if (error := _open_error(files)) is None:
+                media = [Uri(each) if is_uri(each) else each for each in files]
+                yield Item((media[0], media[1]) if len(media) == 2 else media[0], item_id)
+            elif self._sends_errors:
+                name = " ".join(map(LocalSources().uri, files))
+                source = vision_pb2.Source(name=name, by_source=needs_by_source(item_id, name))
+                yield vision_pb2.Item(item_id=item_id, source=source, read_error=to_status(error))
+            if error is not None:
+                self.failures.append((item_id, str(error)))
+            self._on_sent(count)
+
+
+def _open_error(files: tuple[str, ...]) -> ZoofleetError | None:
+    for path in files:
+        try:
+            if not is_uri(path):
+                Path(path).open("rb").close()
+        except (OSError, ValueError) as cause:
+            error = read_error(path, cause)
+            # A failing disk says nothing about the content, so its error must not replace a stored result.
+            return UnavailableError(str(error)) if type(error) is InvalidMediaError else error
+    return None
+
+
+def is_larger(items: dict[str, tuple[str, ...]], limit: int) -> bool:
+    """Return whether uploading the items would take more than `limit` bytes."""
+    size = 0
+    for files in items.values():
+        for path in files:
+            with suppress(OSError):
+                size += _FILE_OVERHEAD + Path(path).stat().st_size
+        if size > limit:
+            return True
+    return False
+
+
+def new_manifest_path() -> Path:
+    """Return the path for a new manifest, and remove old ones.
+
+    They are kept in `$XDG_STATE_HOME/zoofleet/manifests`, because the scheduler reads one for as long as its job runs.
+    If that is read-only, the system's temporary folder serves, so that the job's route does not change.
+
+    Raises:
+        OSError: there is no writable folder.
+    """
+    folder = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser().absolute() / "zoofleet/manifests"
+    with suppress(OSError):
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not os.access(folder, os.W_OK):
+        return Path(tempfile.gettempdir(), f"zoofleet-{uuid.uuid4().hex}.jsonl")
+    for old in folder.glob("*.jsonl"):
+        with suppress(FileNotFoundError):
+            if time.time() - old.stat().st_mtime > _MANIFEST_SECONDS:
+                old.unlink()
+    return folder / f"{uuid.uuid4().hex}.jsonl"
+
+
+def write_manifest(path: Path, items: dict[str, tuple[str, ...]], skipper: Skipper) -> None:
+    """Write a manifest that lists the items that are not done, by `file:` URI under their ids. Raises OSError."""
+    try:
+        path.touch(0o600, exist_ok=False)
+        with path.open("w", encoding="ascii") as file:
+            for item_id, files in items.items():
+                identity = None if skipper.done is None else skipper.files.identity_of_all(files)
+                if identity is not None and skipper.skips(item_id, identity, by_source=True):
+                    continue
+                first, *second = files
+                row = {"item_id": item_id, "uri": _listed_uri(item_id, first, skipper)}
+                row |= {"uri2": skipper.files.uri(second[0])} if second else {}
+                file.write(json.dumps(row) + "\n")
+            file.flush()
+            os.fsync(file.fileno())  # the job survives a power cut
+    except BaseException:
+        path.unlink(missing_ok=True)
+        raise
+
+
+def _listed_uri(item_id: str, path: str, skipper: Skipper) -> str:
+    """Return a file's URI. It keeps the links that the id has, or the scheduler takes the id for the user's own."""
+    if is_uri(path):
+        return path
+    resolved = skipper.files.uri(path)
+    if not needs_by_source(item_id, resolved):
+        return resolved
+    linked = os.path.abspath(path)  # noqa: PTH100 - links stay
+    return file_uri(linked) if skipper.files.uri(linked) == resolved else resolved

@@ -1,0 +1,202 @@
+"""What a caller asks for, and the checked submission that follows from it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from pathlib import Path
+from typing import Final, TypedDict
+
+from zoofleet import Manifest, Output, Task, VideoTask
+from zoofleet._client.skip_done import AnnotatedOutput, local_outputs
+from zoofleet._outputs.updates.earlier_outputs import folder_of_file
+from zoofleet._outputs.updates.merged_results import is_among
+from zoofleet._portable import path_of
+from zoofleet._runs.cluster import Cluster
+from zoofleet._runs.destination import Destination
+from zoofleet._runs.folders.copies import can_write
+from zoofleet._runs.folders.writer import ResultWriter
+from zoofleet._runs.identity import RunIdentity
+from zoofleet._runs.inputs import Selection, are_clips, choose
+from zoofleet._runs.output_models import named_for_output
+from zoofleet._runs.sending import is_larger
+from zoofleet._runs.tables import with_prune_scope
+from zoofleet._wire.locations import is_uri
+
+_UPLOAD_BYTES: Final = 8 << 20
+"""Above this size, a cluster that can read the files in place does so. An upload can cost more than the model."""
+
+_DETACHED_UPLOAD_BYTES: Final = 1 << 30
+"""The same with --detach, where a copy lets users remove their files: half of a tenant's default quota."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """The arguments of the command or of `zoofleet.submit`. Those not listed here are the command's options.
+
+    Attributes:
+        inputs: as for `choose`, like `sampled` and `is_column`.
+        models: each task's model as the user wrote it.
+        tasks: the tasks, whose models the cluster has.
+    """
+
+    identity: RunIdentity
+    inputs: Sequence[str] | Manifest
+    models: Sequence[str]
+    tasks: Sequence[VideoTask]
+    destination: Destination
+    sampled: bool
+    is_column: bool = False
+    skip_done: Sequence[str] = ()
+    annotate: bool | None = None
+    annotate_limit: int | None = None
+    priority: int = 0
+    deadline: datetime | None = None
+    max_error_share: float | None = None
+    retries: int | None = None
+    detach: bool = False
+
+    @property
+    def annotates_images(self) -> bool:
+        """Whether results are drawn on images. By default, not for embeddings or if the output is a file."""
+        tasks = [each.task for each in self.tasks]
+        embeds = any(getattr(getattr(task, "crop_task", None) or task, "embed", False) for task in tasks)
+        by_default = self.annotate_limit is not None or not (embeds or self.destination.file)
+        return (by_default if self.annotate is None else self.annotate) and not are_clips(tasks)
+
+
+class JobOptions(TypedDict):
+    """The options of a submission's jobs, as in `Client.create_job`."""
+
+    tenant: str
+    priority: int
+    output: Output | None
+    deadline: datetime | None
+    max_error_share: float | None
+    max_item_retries: int | None
+    skip_done: tuple[str | os.PathLike[str], ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Submission:
+    """What to run, on which inputs, and where the results go.
+
+    Attributes:
+        files: the local files. Empty with a manifest.
+        is_large: whether their items are better read in place than uploaded.
+        manifest: the manifest of `--manifest`, without its result folders.
+        tasks: the tasks for images, clips and pairs.
+        video_tasks: the same tasks for videos that are analyzed frame by frame.
+        merges: whether the results are merged into the earlier ones in the destination's folder.
+        annotate_limit: the maximum number of annotated images. None for no limit.
+    """
+
+    identity: RunIdentity
+    files: Selection
+    is_large: bool
+    manifest: Manifest | None
+    tasks: tuple[Task, ...]
+    video_tasks: tuple[VideoTask, ...]
+    options: JobOptions
+    destination: Destination
+    merges: bool
+    annotates_images: bool
+    annotates_videos: bool
+    annotate_limit: int | None
+    detach: bool
+
+    @property
+    def is_one_recording(self) -> bool:
+        """Whether tracks and counts continue across the videos."""
+        recording = self.video_tasks[0].recording
+        return recording is not None and recording.joined
+
+    @property
+    def skips_other_outputs(self) -> bool:
+        """Whether the run skips the results of outputs that it does not merge into."""
+        return bool(self.options["skip_done"]) and not self.merges
+
+    @property
+    def has_time_range(self) -> bool:
+        """Whether only a part of each video or recording is analyzed."""
+        recording = self.video_tasks[0].recording
+        return recording is not None and bool(recording.since or recording.until)
+
+    def open_writer(self, *, resumes: bool) -> ResultWriter:
+        """Lock the destination's folder, and return its writer."""
+        items = self.files.items
+        if self.files.has_remote_items:
+            items = {name: files for name, files in items.items() if not any(map(is_uri, files))}
+
+        def image_of(item_id: str) -> Path | None:
+            return Path(items[item_id][0]) if item_id in items else None
+
+        return ResultWriter(
+            self.destination.folder,
+            image_of if self.annotates_images else None,
+            items,
+            merges=self.merges,
+            resumes=resumes,
+            picture_limit=self.annotate_limit,
+        )
+
+
+def prepare(cluster: Cluster, request: Request) -> Submission:
+    """Find a request's files and check it, without queueing or writing anything. Raises as `choose` does."""
+    destination, inputs, tasks = request.destination, request.inputs, [each.task for each in request.tasks]
+    if not can_write(destination, tasks):
+        destination = replace(destination, copy=None)
+    skip_done = [_earlier_output(each, destination) for each in request.skip_done]
+    earlier = [path for each in skip_done for path in local_outputs(str(_local_path(each)))]
+    merges, output = is_among(destination.folder, earlier), destination.output
+    tasks = named_for_output(cluster, tasks, request.models, destination, merges=merges)
+    outputs = [destination.folder, *earlier, *([_local_path(output.uri)] if output else [])]
+    found = choose(inputs, tasks, outputs, sampled=request.sampled, is_column=request.is_column)
+
+    done: list[str | os.PathLike[str]] = [*skip_done]
+    if isinstance(inputs, Manifest):
+        destination.check_is_no_input(inputs.uri)
+    elif output is not None and output.prune and not output.prune_scope:
+        output = with_prune_scope(output, inputs, found)
+    elif destination.is_written_here and merges and _wants_all_annotated(request):
+        done.append(AnnotatedOutput(destination.folder))
+
+    return Submission(
+        identity=request.identity,
+        files=found,
+        is_large=is_larger(found.items, _DETACHED_UPLOAD_BYTES if request.detach else _UPLOAD_BYTES),
+        manifest=inputs if isinstance(inputs, Manifest) else None,
+        tasks=tuple(tasks),
+        video_tasks=tuple(replace(each, task=task) for each, task in zip(request.tasks, tasks, strict=True)),
+        options=JobOptions(
+            tenant=cluster.tenant,
+            priority=request.priority,
+            output=output,
+            deadline=request.deadline,
+            max_error_share=request.max_error_share,
+            max_item_retries=request.retries,
+            skip_done=tuple(done),
+        ),
+        destination=destination,
+        merges=merges,
+        annotates_images=request.annotates_images,
+        annotates_videos=bool(request.annotate),
+        annotate_limit=request.annotate_limit,
+        detach=request.detach,
+    )
+
+
+def _wants_all_annotated(request: Request) -> bool:
+    return bool(request.annotate) and request.annotates_images and request.annotate_limit is None
+
+
+def _earlier_output(location: str, destination: Destination) -> str:
+    """Return where an earlier output has its results, which for an `--out` file is the folder beside it."""
+    folder = folder_of_file(_local_path(location))
+    return str(folder) if folder.is_dir() or is_among(destination.folder, [folder]) else location
+
+
+def _local_path(text: str) -> Path:
+    return Path(path_of(text)).expanduser()

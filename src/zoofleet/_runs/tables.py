@@ -1,0 +1,67 @@
+"""What `zoofleet submit` does differently for a Delta table: the scope of `--prune`, and waiting for its turn."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from glob import has_magic
+from pathlib import Path
+from typing import TypeVar
+from urllib.parse import quote
+
+from zoofleet import Client, Output
+from zoofleet._media.sources import unreadable
+from zoofleet._runs.inputs import Selection
+from zoofleet._terminal.console import escape, stderr
+from zoofleet._terminal.job_status import wait_for_output
+from zoofleet._wire.locations import is_uri
+from zoofleet._wire.sources import folder_uri
+from zoofleet.errors import AlreadyExistsError, JobNotFoundError, UsageError
+
+_T = TypeVar("_T")
+
+
+def with_prune_scope(output: Output, paths: Sequence[str], found: Selection) -> Output:
+    """Return an output that prunes the folders and globs among the paths, or nothing if one could not be read fully.
+
+    Raises:
+        UsageError: the paths are all single files.
+    """
+    scopes, problems = [], [path for path, _ in found.failures]
+    for path in paths:
+        if Path(path).is_dir():
+            scopes.append(folder_uri(os.path.realpath(path)))
+        elif has_magic(path) and not (is_uri(path) or os.path.lexists(path)):
+            parts = Path(path).parts
+            depth = next(place for place, part in enumerate(parts) if has_magic(part))
+            root = os.path.realpath(Path(*parts[:depth]))
+            scopes.append(folder_uri(root) + quote(os.fsencode("/".join(parts[depth:])), safe="/*?[]!"))
+            if len(parts) - depth > 1:  # a glob passes over folders that it cannot read
+                for _ in os.walk(root, onerror=lambda error: problems.append(str(error.filename))):
+                    pass
+    if not scopes:
+        raise UsageError("--prune needs a folder, a quoted glob or --manifest, to tell which files are gone")
+    files = (*(path for item in found.items.values() for path in item), *found.videos)
+    problems += (path for path in files if not is_uri(path) and unreadable(Path(path)))
+    if problems:
+        stderr().print(f"[yellow]Not pruning, because {escape(problems[0])} cannot be read.[/]", soft_wrap=True)
+        return replace(output, prune=False)
+    return replace(output, prune_scope=scopes)
+
+
+def in_turn(client: Client, queue: Callable[[], _T]) -> _T:
+    """Queue jobs for a table, after waiting for any job that is still writing to it."""
+    while True:
+        try:
+            return queue()
+        except AlreadyExistsError as error:
+            # A scheduler of 0.4 names the job only in its message, which no longer changes.
+            if not (owner := error.resource or "".join(re.findall(r"^(jobs/\w+) writes its output to", str(error)))):
+                raise
+            stderr().print(f"Waiting for {owner}, which is still writing to the table.", soft_wrap=True)
+            try:
+                wait_for_output(client, owner)
+            except JobNotFoundError:  # it is another tenant's
+                raise error from None

@@ -1,0 +1,166 @@
+"""Prints what the models found: the answers for a few items, or counts per class for many.
+
+All of it goes to standard error, because scripts parse the summary on standard output.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import orjson
+
+from zoofleet import Detect, VideoTask
+from zoofleet._kinds import KINDS
+from zoofleet._outputs.base import Record
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
+from zoofleet._portable import path_of
+from zoofleet._terminal.console import counted, escape, notice, stderr
+from zoofleet._wire.kinds import resolve
+
+FEW_ITEMS: Final = 10
+_SHOWN_CLASSES: Final = 15
+_BEST_CLASSES: Final = 3
+
+_RESULT_FILES: Final[Sequence[tuple[str, str, str | tuple[str, ...]]]] = (
+    ("annotated", "annotated", (".jpg", ".mp4")),
+    *(kind.attachment for kind in KINDS.values() if kind.attachment),
+)
+"""The key in a record, the subfolder and the suffixes of each kind of file."""
+
+_COUNTED: Final = {"classify": "Top class of", "detect": "Objects in", "segment": "Classes in"}
+
+
+@dataclass(slots=True)
+class _Group:
+    """The successes of one model on items, or on frames."""
+
+    size: int = 0
+    empty: int = 0
+    first: list[Record] = field(default_factory=list)
+    classes: Counter[str] = field(default_factory=Counter)
+
+
+class Answers:
+    """Summarizes results in memory that does not grow with their number."""
+
+    def __init__(self) -> None:
+        self._groups: dict[tuple[str, str, str], _Group] = defaultdict(_Group)
+
+    def add(self, record: Record) -> None:
+        """Take the record of an item, or of one model on a frame. Errors are reported elsewhere."""
+        if not (task := record.get("task")):
+            return
+        noun = "item" if record.get("item") else "frame"
+        group = self._groups[record.get("model_name") or record["model"], task, noun]
+        group.size += 1
+        if group.size <= FEW_ITEMS:
+            group.first.append(record)
+        names = _classes(record)
+        group.empty += not names
+        for name in names:
+            group.classes[name] += 1
+
+    def print(self, *, is_partial: bool = False) -> None:
+        """Print the summary, under each model's name if there are several. With `is_partial`, more results exist."""
+        for (model, task, noun), group in sorted(self._groups.items()):
+            lines = list(_lines(group, task, noun, "the first " if is_partial else ""))
+            if lines and len({name for name, _, _ in self._groups}) > 1:
+                stderr().print(f"[bold]{escape(model)}[/]", soft_wrap=True)
+            for line in lines:
+                stderr().print(escape(line), soft_wrap=True)
+
+
+def _lines(group: _Group, task: str, noun: str, scope: str) -> Iterator[str]:
+    if noun == "item" and group.size <= FEW_ITEMS:
+        for record in sorted(group.first, key=lambda each: str(each["item"])):
+            if answer := _answer(record):
+                yield f"{path_of(str(record['item']))}: {answer}"
+    elif group.classes or task == "detect":
+        empty = f"; none in {counted(group.empty, noun)}" if group.classes and group.empty else ""
+        yield f"{_COUNTED[task]} {scope}{counted(group.size, noun)}: {_listed(group.classes) or 'none'}{empty}"
+
+
+def _classes(record: Record) -> list[str]:
+    names = list(record.get("categories") or record.get("pixels") or ())
+    return names[:1] if record["task"] == "classify" else names
+
+
+def _answer(record: Record) -> str:
+    if record["task"] == "detect":
+        return _listed(Counter(_classes(record))) or "no objects"
+    if record["task"] == "estimate_flow":
+        return f"mean motion {record['mean_speed']:.1f} pixels"
+    shares = list(zip(record.get("categories") or (), record.get("scores") or (), strict=False))
+    if pixels := Counter(record.get("pixels") or {}):
+        shares = [(name, count / pixels.total()) for name, count in pixels.most_common()]
+    return ", ".join(f"{name} ({share:.0%})" for name, share in shares[:_BEST_CLASSES])
+
+
+def _listed(classes: Counter[str]) -> str:
+    ranked = sorted(classes.items(), key=lambda each: (-each[1], each[0]))
+    texts = [
+        f"{count} of class {name}" if name[:1].isdigit() else f"{count} {name}"
+        for name, count in ranked[:_SHOWN_CLASSES]
+    ]
+    if others := ranked[_SHOWN_CLASSES:]:
+        texts.append(f"and {sum(count for _, count in others)} of other classes")
+    return ", ".join(texts)
+
+
+def print_folder_answers(folder: Path, items: Collection[str] = ()) -> None:
+    """Print the answers in an `--out` folder, only for `items` if given, and mention files that no result names."""
+    answers, others = Answers(), _result_files(folder)
+    with (folder / RESULTS_FILE).open("rb") as file:
+        for line in file:
+            with suppress(ValueError, KeyError, TypeError, AttributeError):  # another tool may have added the line
+                record = _without_embedding(line)
+                for result in record.get("results") or [record]:
+                    for key, names in others.items():
+                        names.discard(result.get(key) or record.get(key, ""))
+                    if not items or "item" not in result or result["item"] in items:
+                        answers.add(result)
+    answers.print()
+    for key, names in others.items():
+        if names:
+            first, noun = folder / min(names), "picture" if key == "annotated" else "file"
+            notice(
+                f"{first.parent} also has {counted(len(names), noun)} from earlier runs, such as {first.name}; "
+                f"{RESULTS_FILE} names the current ones."
+            )
+
+
+def _result_files(folder: Path) -> dict[str, set[str]]:
+    files = {}
+    for key, subfolder, suffixes in _RESULT_FILES:
+        with suppress(OSError):
+            names = os.listdir(folder / subfolder)  # noqa: PTH208 - faster
+            files[key] = {f"{subfolder}/{name}" for name in names if name.endswith(suffixes)}
+    return files
+
+
+def _without_embedding(line: bytes) -> Record:
+    """Parse a line, except for the numbers that would take most of the time."""
+    before, key, rest = line.partition(b',"embedding":[')
+    try:
+        return dict(orjson.loads(before + key + rest[rest.find(b"]") :]))
+    except orjson.JSONDecodeError:  # it rejects undecodable file names
+        return dict(json.loads(line))
+
+
+def print_threshold(tasks: Sequence[VideoTask]) -> None:
+    """Print the score below which detectors drop objects, if there is a detector."""
+    task = next((each.task for each in tasks if isinstance(each.task, Detect)), None)
+    if task is not None:
+        threshold = resolve(task.to_proto())[0].detect.score_threshold
+        yolo = "; Ultralytics uses 0.25" if task.model.startswith("onnx_") else ""
+        hint = f" (change it with --score-threshold{yolo})" if task.score_threshold is None else ""
+        if any(each.track for each in tasks):
+            hint += ". Tracked objects are also kept at lower scores."
+        stderr().print(f"[dim]Score threshold: {threshold:g}{hint}[/]", soft_wrap=True)

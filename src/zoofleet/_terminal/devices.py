@@ -1,0 +1,117 @@
+"""Tells on standard error which devices run a command's models, and why any GPU is not used."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+from zoofleet._terminal.console import escape, stderr, warn
+from zoofleet._wire.backoff import backoff
+from zoofleet.errors import PermissionDeniedError, UnimplementedError, ZoofleetError
+
+if TYPE_CHECKING:
+    from zoofleet import Client, Worker
+
+_WAIT: Final = 5.0
+"""Maximum seconds for which a report delays the command."""
+
+# Workers of all releases use these words.
+_ONNX_FALLBACK: Final = "ONNX Runtime CPU fallback"
+_KERNEL_FALLBACK: Final = "CPU, with copies: "
+
+_INSTALL_GPU: Final = "run pip uninstall onnxruntime onnxruntime-gpu, then pip install '.[gpu]', which needs CUDA 13"
+
+
+@contextmanager
+def reporting_devices(connect: Callable[[], AbstractContextManager[Client]], report: DeviceReport) -> Iterator[None]:
+    """Name the devices, and warn of fallbacks until the block ends: a model's fallback is known once it has loaded."""
+    has_begun, has_ended = threading.Event(), threading.Event()
+
+    def watch() -> None:
+        with suppress(ZoofleetError), connect() as client:
+            may_change = report.update(client)
+            has_begun.set()
+            pauses, is_last = backoff(2.0, 60.0), False
+            while may_change and not is_last:
+                is_last = has_ended.wait(next(pauses))
+                may_change = report.update(client)
+
+    thread = threading.Thread(target=watch, name="devices", daemon=True)
+    thread.start()
+    try:
+        has_begun.wait(_WAIT)
+        yield
+    finally:
+        has_ended.set()
+        thread.join(_WAIT)
+
+
+class DeviceReport:
+    """Prints the devices of the workers that can run some models, and each of their fallbacks once."""
+
+    def __init__(self, models: Sequence[str], *, pool: str = "", tenant: str = "", decodes_video: bool = False) -> None:
+        self._models = models
+        self._builders = {model.partition("@")[0].lower() for model in models}
+        self._pool = pool
+        self._tenant = tenant
+        self._decodes_video = decodes_video
+        self._has_named = False
+        self._warned: set[str] = set()
+
+    def update(self, client: Client) -> bool:
+        """Print what is new. Return whether a later call may find more."""
+        try:
+            workers = list(filter(self._can_run, client.list_workers()))
+        except PermissionDeniedError:
+            self._name("unknown; listing workers needs the role 'read'")
+            return False
+        except ZoofleetError as error:
+            return not isinstance(error, UnimplementedError)  # a standalone worker
+        if not workers:
+            return True
+        counts = Counter(worker.device for worker in workers)
+        self._name(", ".join(name + (f" ({count} workers)" if count > 1 else "") for name, count in counts.items()))
+        for text in (*self._worker_fallbacks(workers), *self._model_fallbacks(client, workers)):
+            if text not in self._warned:
+                self._warned.add(text)
+                warn(text)
+        return set(counts) != {"cpu"}
+
+    def _can_run(self, worker: Worker) -> bool:
+        is_in_pool = self._pool in ("", worker.pool)
+        return worker.state.name == "READY" and is_in_pool and not self._builders.isdisjoint(worker.builders)
+
+    def _name(self, devices: str) -> None:
+        if not self._has_named:
+            self._has_named = True
+            stderr().print(f"[dim]Device: {escape(devices)}[/]", soft_wrap=True)
+
+    def _worker_fallbacks(self, workers: Sequence[Worker]) -> Iterator[str]:
+        has_zoo_model = not all(builder.startswith("onnx_") for builder in self._builders)
+        for worker in workers:
+            yield from (f"not using {gpu}" for gpu in worker.unused_gpus)
+            if has_zoo_model and worker.kernels.startswith(_KERNEL_FALLBACK):
+                reason = worker.kernels.removeprefix(_KERNEL_FALLBACK)
+                yield f"some operators run on the CPU: {reason}; run 'zoofleet doctor --gpu' on the worker's machine"
+            if self._decodes_video and worker.hardware_decoding_failed:
+                yield (
+                    "the GPU's video decoder failed, so videos are decoded on the CPU; in a container, add 'video' to "
+                    "NVIDIA_DRIVER_CAPABILITIES, or set ZOOFLEET_HARDWARE_DECODING=no on the worker"
+                )
+
+    def _model_fallbacks(self, client: Client, workers: Sequence[Worker]) -> Iterator[str]:
+        reasons = {
+            loaded.model: plan.message
+            for worker in workers
+            for loaded in worker.loaded_models
+            for plan in loaded.plans
+            if plan.name == _ONNX_FALLBACK
+        }
+        for model in self._models if reasons else ():
+            with suppress(ZoofleetError):  # it is not an added model
+                if reason := reasons.get(client.get_weights(model, tenant=self._tenant).pinned_model):
+                    remedy = "run 'zoofleet doctor --gpu'" if "provider failed" in reason else _INSTALL_GPU
+                    yield f"{model} runs on the CPU: {reason}. On the worker's machine, {remedy}"

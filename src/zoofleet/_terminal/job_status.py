@@ -1,0 +1,204 @@
+"""What commands say about a job: why it waits, which items failed, which files it skipped, and its output."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import CancelledError
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final, Self
+
+from zoofleet._portable import path_of
+from zoofleet._terminal.console import counted, escape, stderr, stdout, table
+from zoofleet.errors import WeightsUnavailableError, ZoofleetError
+
+if TYPE_CHECKING:
+    from zoofleet import Client, Job
+
+_SHOWN_ERRORS: Final = 20
+
+_QUIET_SECONDS: Final = 2.0
+"""How long after its latest results a job is not polled."""
+
+_POLL_SECONDS: Final = 0.5
+_SLOW_OUTPUT_SECONDS: Final = 5.0
+_SLOW_QUEUEING_POLLS: Final = 8
+
+_SKIP_HINTS: Final = {
+    "video": " (pass --frame-step 1 to analyze the videos instead)",
+    "shard": " (to run them, pass a glob such as 'DIR/**/*.parquet' or 'DIR/**/*.tar' as --manifest)",
+}
+
+
+def has_all_results(job: Job) -> bool:
+    """Return whether nothing is left of a job but to write its output."""
+    return job.finished or (not job.expanding and job.committed_count == job.result_count)
+
+
+def wait_notice(job: Job) -> str:
+    """Return why a job waits and what to do about it, as markup. Empty if it only waits for its turn."""
+    if job.output is not None and job.output.error is not None and job.output.end_time is None:
+        cancel = "" if has_all_results(job) else "cancel the job and "
+        return (
+            f"[yellow]waiting: the output cannot be written yet: {escape(str(job.output.error))}[/]\n  → The scheduler "
+            f"retries until its --output-timeout. To abandon the output, {cancel}run 'zoofleet jobs delete {job.name}'."
+        )
+    if job.wait_reason is None:
+        return ""
+    reason, remedy = str(job.wait_reason), ""
+    if job.paused:
+        remedy = f"Run 'zoofleet jobs resume {job.name}'."
+    elif isinstance(job.wait_reason, WeightsUnavailableError):
+        models = " ".join(dict.fromkeys(task.model for task in job.tasks))
+        remedy = (
+            f"Run 'zoofleet models pull {models}' on the worker's machine. If that has no internet access, pull "
+            "elsewhere with --dir FOLDER and set ZOOFLEET_WEIGHTS_MIRROR to a copy of the folder."
+        )
+    elif reason.startswith("no worker can read"):
+        remedy = "Check the workers' mounts, credentials and --uri-prefix."
+    elif "worker" in reason:
+        pool = f" --pool {job.pool}" if job.pool else ""
+        remedy = f"Check 'zoofleet workers list'; start a worker with 'zoofleet worker --scheduler HOST:PORT{pool}'."
+    return f"[yellow]waiting: {escape(reason)}[/]" + (f"\n  → {escape(remedy)}" if remedy else "")
+
+
+class WaitNotices:
+    """Prints why a job waits, each time that the reason changes."""
+
+    def __init__(self) -> None:
+        self._last = ""
+
+    def show(self, job: Job) -> None:
+        """Take the job's latest state."""
+        notice = wait_notice(job)
+        if notice and notice != self._last:
+            self._last = notice
+            stderr().print(notice, soft_wrap=True)
+
+
+def wait_for_output(client: Client, name: str, notices: WaitNotices | None = None) -> Job:
+    """Wait as `Client.wait_output` does, and print why if that takes long."""
+    notices, pause, slow_from = notices or WaitNotices(), 0.02, time.monotonic() + _SLOW_OUTPUT_SECONDS
+    while (job := client.get_job(name)).output is not None and not (job.finished and job.output.end_time):
+        notices.show(job)
+        if has_all_results(job) and job.output.error is None and time.monotonic() > slow_from:
+            slow_from = float("inf")
+            stderr().print(f"waiting: {name} has all its results, and the scheduler is still writing its output")
+        time.sleep(pause := min(1.5 * pause, _POLL_SECONDS))
+    return job
+
+
+@contextmanager
+def queueing_notice(sent: Callable[[], float] = lambda: 0) -> Iterator[None]:
+    """Print why a job is not queued yet, if the block takes long and the number of `sent` items stops growing."""
+    stop = threading.Event()
+
+    def watch() -> None:
+        counts = deque([sent()], maxlen=_SLOW_QUEUEING_POLLS + 1)
+        while not stop.wait(_POLL_SECONDS):
+            counts.append(sent())
+            if len(counts) == counts.maxlen and counts[0] == counts[-1]:
+                stderr().print(
+                    "waiting: the scheduler has not accepted the job yet; it may be busy, or the storage of the input "
+                    "or output may be slow or unavailable",
+                    soft_wrap=True,
+                )
+                return
+
+    threading.Thread(target=watch, name="queueing-notice", daemon=True).start()
+    try:
+        yield
+    finally:
+        stop.set()
+
+
+class JobMonitor:
+    """Polls a job in a thread while its results are read, and prints why it waits. Use it as a context manager.
+
+    Attributes:
+        job: the latest state of the job.
+    """
+
+    def __init__(self, client: Client, job: Job) -> None:
+        self.job = job
+        self._client = client
+        self._notices = WaitNotices()
+        self._stop = threading.Event()
+        self._quiet_until = 0.0
+
+    def __enter__(self) -> Self:
+        self._notices.show(self.job)
+        threading.Thread(target=self._poll, name="job-monitor", daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stop.set()
+
+    def note_results(self) -> None:
+        """Pause polling: a job that delivers results does not wait, and its size changes only while it expands."""
+        if not self.job.expanding:
+            self._quiet_until = time.monotonic() + _QUIET_SECONDS
+
+    def _poll(self) -> None:
+        while not self.job.finished and not self._stop.wait(_POLL_SECONDS):
+            if time.monotonic() < self._quiet_until:
+                continue
+            # Whoever reads the results reports a lost connection. Closing the client cancels a call in progress.
+            with suppress(ZoofleetError, CancelledError):
+                self.job = self._client.get_job(self.job.name)
+                self._notices.show(self.job)
+
+
+def result_noun(job: Job) -> str:
+    """Return what a job counts: the scheduler has one result for all frames of a video segment."""
+    return "segment" if job.of_videos else "result"
+
+
+def print_details(job: Job) -> None:
+    """Print why a job ended early, which shards are damaged, and which files it skipped, if any."""
+    from zoofleet._media.discovery import describe
+
+    if job.error is not None:
+        stdout().print(f"[red]{escape(str(job.error))}[/]", soft_wrap=True)
+    for damage in job.damaged_shards:
+        stdout().print(f"[red]damaged shard {escape(damage)}[/]", soft_wrap=True)
+    for warning in job.warnings:
+        stdout().print(f"[yellow]warning:[/] {escape(warning)}", soft_wrap=True)
+    for kind, count in job.skipped.items():
+        stdout().print(escape(f"skipped {describe(kind, count)}{_SKIP_HINTS.get(kind, '')}"), soft_wrap=True)
+
+
+def print_output(job: Job) -> None:
+    """Print the progress of a job's output, if it has one."""
+    output = job.output
+    if output is None:
+        return
+    state = "failed" if output.end_time and output.error else "complete" if output.end_time else "being written"
+    stdout().print(
+        f"output {state}: {counted(output.written_count, result_noun(job))} in {counted(output.part_count, 'part')} → "
+        f"{escape(path_of(output.uri))}",
+        soft_wrap=True,
+    )
+    if output.replaced_count:
+        stderr().print(f"replaced {counted(output.replaced_count, 'earlier row')}")
+    if output.prune_warning:
+        stdout().print(f"[yellow]nothing was pruned: {escape(output.prune_warning)}[/]", soft_wrap=True)
+    elif output.pruned_count:
+        stdout().print(f"pruned {counted(output.pruned_count, 'row')} of items that are gone")
+    if output.error is not None and str(output.error) != str(job.error):
+        stdout().print(f"[red]{escape(str(output.error))}[/]", soft_wrap=True)
+
+
+def print_failures(failures: Sequence[tuple[str, str]]) -> None:
+    """Print the first items that failed, given the id and the error of each."""
+    if not failures:
+        return
+    listing = table("item", "error")
+    reasons = list(dict.fromkeys(failures))  # an item usually fails the same way in each task
+    for item, message in reasons[:_SHOWN_ERRORS]:
+        listing.add_row(escape(item), f"[red]{escape(message)}[/]")
+    stderr().print(listing)
+    if len(reasons) > _SHOWN_ERRORS:
+        stderr().print(f"… and {len(reasons) - _SHOWN_ERRORS} more")

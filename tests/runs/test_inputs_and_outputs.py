@@ -1,0 +1,179 @@
+"""The inputs and outputs that the command and `zoofleet.submit` take, and what they leave alone."""
+
+import io
+import pickle
+import threading
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pandas as pd
+import pyarrow as pa
+import pytest
+from tests.support.colored_photos import save_detector, save_photos
+from tests.support.runs import CLASSIFIER, DETECTOR, SEGMENTER, command, save_image, save_video
+from typer import BadParameter
+
+from zoofleet import Classify, Detect, Manifest, read_output, submit
+from zoofleet.errors import FailedPreconditionError, IncompleteRunError, UsageError
+
+pytestmark = pytest.mark.cluster
+
+TASK = Classify(CLASSIFIER, top_k=1)
+COLORS = ["blue", "green", "red"]
+
+
+@pytest.fixture(autouse=True)
+def photos(client):
+    for color in COLORS:
+        save_image(Path(f"in/{color}.png"), color)
+
+
+@pytest.fixture
+def site(tmp_path):
+    """The URL of the working directory."""
+    handler = type("Quiet", (SimpleHTTPRequestHandler,), {"log_message": lambda *_: None})
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(handler, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+def files(folder="."):
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def as_csv(table):
+    return pd.read_csv(io.StringIO(table.to_csv(index=False)))
+
+
+@pytest.mark.parametrize("column", [list, pd.Series, pa.array, iter])
+def test_a_column_of_paths_and_urls_joins_with_its_results(site, column, capsys):
+    paths = ["./in/red.png", f"{site}/in/blue.png?size=1", "in/gone.png", "./in/red.png", f"{site}/gone"]
+    run = submit(column(paths), TASK)
+    joined = pd.DataFrame({"item": paths}).merge(pickle.loads(pickle.dumps(run)).to_pandas(), how="left")
+    assert joined.category.fillna("").tolist() == ["red", "blue", "", "red", ""]
+    assert (run.result_count, run.error_count, joined.error.notna().sum()) == (4, 2, 2)
+    assert not capsys.readouterr().out
+    save_image(Path("in/gone.png"), "green")
+    save_image(Path("gone"), "green")
+    again = submit(paths, TASK, skip_done="out")
+    assert again.skipped_count == 2 and sorted(again.to_pandas().category) == ["blue", "green", "green", "red"]
+
+
+def test_the_command_takes_urls_and_lists(site):
+    Path("list.csv").write_text("path,sku\nin/red.png,7\n")
+    save_video(Path("a.mp4"), ["blue"] * 2)
+    save_video(Path("b.mp4"), ["red"])
+    for given, colors in {
+        f"{site}/in/red.png": ["red"],
+        f"{site}/in/red.png in/blue.png": ["blue", "red"],
+        f"{site}/list.csv": ["red"],
+        f"{site}/a.mp4": ["blue", "blue"],
+        f"{site}/a.mp4 b.mp4": ["blue", "blue", "red"],
+        Path("in").absolute().as_uri(): COLORS,
+        "list.csv --column sku": ["red"],
+    }.items():
+        assert command(f"submit {given} -m {CLASSIFIER} --top-k 1 --out found.csv").code == 0
+        assert sorted(pd.read_csv("found.csv").category) == colors, given
+    with pytest.raises(BadParameter, match="must be the only input"):
+        command(f"submit list.csv list.csv -m {CLASSIFIER}")
+    with pytest.raises(UsageError, match="would overwrite the input"):
+        submit("list.csv", TASK, "list.csv")
+
+
+@pytest.mark.slow
+def test_every_job_and_output_gives_the_table_of_the_csv():
+    save_photos("photos", 4)
+    save_detector("best.onnx", "red", "grün")
+    Path("list.csv").write_text("path,sku\n" + "".join(f"photos/{n}.png,{2**60 + n}\n" for n in range(5)))
+    inputs = Manifest(Path("list.csv").absolute().as_uri(), columns=["sku:int"])
+    tasks = [Detect(Path("best.onnx"), score_threshold=0.25), TASK]
+    run, table = submit(inputs, tasks, Path("first.csv")), submit(inputs, tasks, "table", output_format="delta")
+    found = [as_csv(run.to_pandas()), as_csv(table.to_pandas())]
+    assert command("jobs results table --out copy.parquet").code == command("jobs results table --out copy").code == 1
+    for source in (run.jobs[0].name, "first.csv", "table", "copy.parquet", "copy"):
+        command(f"jobs results {source} --out again.csv")
+        found.append(pd.read_csv("again.csv"))
+    expected, *others = (each.sort_values(["item", "model", "label"]) for each in (pd.read_csv("first.csv"), *found))
+    assert len(expected) == 11 and set(run.to_pandas().sku) == {2**60 + n for n in range(5)}
+    for other in others:
+        pd.testing.assert_frame_equal(other.reset_index(drop=True), expected.reset_index(drop=True))
+
+
+@pytest.mark.parametrize("name", ["found.csv", "new/found.parquet", "found.jsonl"])
+def test_a_file_is_an_output_unless_a_folder_has_its_name(name):
+    assert submit("in/red.png", TASK, name, skip_done=name).result_count == 1
+    run = submit("in", TASK, name, skip_done=name)
+    assert run.skipped_count == 1 and Path(run.out).is_file() and read_output(run.out).num_rows == 3
+    Path("old", name).mkdir(parents=True)
+    assert "is a folder" in command(f"submit in -m {CLASSIFIER} --out old/{name}").err
+    assert Path("old", name, "results.jsonl").exists()
+
+
+def test_a_run_does_not_give_the_table_of_a_later_one():
+    first = submit("in/red.png", TASK)
+    submit("in/blue.png", TASK)
+    with pytest.raises(FailedPreconditionError, match="give each run its own out"):
+        first.to_pandas()
+
+
+@pytest.mark.parametrize("line", ["submit x.png --output-format csv", "submit x.mp4 --annotate", "video x.mp4"])
+def test_errors_alone_replace_no_good_results(line):
+    def run(*colors):
+        save_image(Path("x.png"), colors[-1])
+        save_video(Path("x.mp4"), colors)
+        return command(f"{line} -m {CLASSIFIER}")
+
+    assert "kept" not in run("black").out + run("black").out
+    run("red")
+    good, failed = files("out"), run("black", "black")
+    assert failed.code == 1 and "kept the earlier results" in failed.out and files("out") == good
+    run("black", "blue")
+    found = [row and row[0] for row in read_output("out")["categories"].to_pylist()]
+    assert found == (["blue"] if "png" in line else [None, "blue"])
+
+
+def test_python_raises_if_the_earlier_results_stay():
+    submit("in", TASK)
+    with pytest.raises(IncompleteRunError, match="keeps its earlier results"):
+        submit(["gone.png"], TASK)
+
+
+def test_copies_follow_the_results_unless_they_were_edited():
+    for form in ("csv", "parquet", "coco"):
+        submit("in", DETECTOR, output_format=form)
+    job = submit("in/red.png", SEGMENTER, "other").jobs[0].name
+    command(f"jobs results {job} --out out")
+    assert len(pd.read_csv("out/results.csv")) == len(pd.read_parquet("out/results.parquet")) == 1
+    assert not files("out/coco")
+    Path("out/results.csv").write_text("my notes")
+    assert "may have been edited" in command(f"submit in -m {CLASSIFIER}").err
+    assert Path("out/results.csv").read_text() == "my notes" and not files("out/label_maps")
+
+
+def test_an_export_replaces_no_results():
+    for out in ("cafe", "feed"):  # both could be the start of a job's id
+        submit("in", TASK, out)
+    before = files()
+    for target in ("cafe", "feed", "feed --output-format csv", "feed/results.jsonl"):
+        with pytest.raises(BadParameter, match="replace or mix"):
+            command(f"jobs results cafe --out {target}")
+    assert files() == before
+
+
+@pytest.mark.slow
+def test_a_notebook_shows_a_progress_bar():
+    from jupyter_client.manager import start_new_kernel
+
+    kernel, notebook = start_new_kernel(startup_timeout=120)
+    messages = []
+    try:
+        cell = f"import zoofleet; len(zoofleet.submit('in', '{CLASSIFIER}').to_pandas())"
+        notebook.execute_interactive(cell, timeout=200, output_hook=messages.append)
+    finally:
+        notebook.stop_channels()
+        kernel.shutdown_kernel(now=True)
+    *_, bar, value = (each["content"]["data"] for each in messages if "data" in each["content"])
+    assert "Results" in bar["text/html"] and "3/3" in bar["text/html"] and value["text/plain"] == "9"
+    assert "Warning" not in "".join(each["content"].get("text", "") for each in messages)

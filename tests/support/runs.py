@@ -1,0 +1,86 @@
+"""A cluster with small ONNX models, and ways to run the command and `zoofleet.submit` on it."""
+
+import io
+import warnings
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from functools import cache
+from types import SimpleNamespace
+
+import av
+from PIL import Image
+from tests.support import onnx_graphs as graphs
+from tests.support.cluster import Cluster
+from tests.support.waiting import block_until
+from typer.main import get_command
+
+from zoofleet import Client, OnnxRecipe
+from zoofleet._cli import _commands
+from zoofleet._local.redis_server import RedisServer
+from zoofleet.errors import IncompleteWarning
+
+CLASSIFIER, SEGMENTER, DETECTOR = "onnx_classifier@colors", "onnx_segmenter@colors", "onnx_detector@colors"
+"""The classifier names an image's main color, and fails on a black one."""
+
+WINDOW = 32
+"""A manifest with more items runs as ranges, if it has an output."""
+
+_SHARES = "total = ReduceSum(means, i1)\nfeatures = Div(means, total)"
+
+
+@contextmanager
+def fleet_in(folder, *, is_local=True):
+    """Yield a client of a cluster that reads all files, or as a remote one only those beside `folder`."""
+    prefix = "file:///" if is_local else folder.parent.as_uri()
+    access = ("--uri-prefix", prefix, "--uri-prefix", "http://", "--uri-network", "127.0.0.0/8")
+    options = ("--output-prefix", prefix, "--manifest-window", str(WINDOW), "--sweep-interval", "0.05")
+    models = {
+        CLASSIFIER: (graphs.classifier(features=_SHARES), OnnxRecipe(outputs="logits"), graphs.CHANNELS),
+        SEGMENTER: (graphs.segmenter("N, 3, 64, 64"), OnnxRecipe("label-map"), graphs.CHANNELS),
+        DETECTOR: (graphs.yolo(), OnnxRecipe("yolo"), graphs.COLORS),
+    }
+    with RedisServer(folder / "redis") as redis:
+        cluster = Cluster(redis.url, folder / "cluster.log")
+        try:
+            cluster.start_scheduler(*access, *options, "--callers", "own-user", "--blob-uri", str(folder / "blobs"))
+            cluster.start_worker(*access)
+            with Client(cluster.address) as client:
+                block_until(lambda: list(client.list_workers()), "no worker")
+                for model, (data, recipe, names) in models.items():
+                    (path := folder / "model.onnx").write_bytes(data)
+                    client.add_weights(model, path, onnx=recipe, preprocessing=graphs.SQUASH, categories=names)
+                client.start_worker = lambda *more: cluster.start_worker(*access, *more)
+                yield client
+        finally:
+            cluster.close()
+
+
+_root = cache(lambda: get_command(_commands))
+
+
+def command(line):
+    """Run a command in this process, and return its `code`, `out` and `err`."""
+    out, err = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True), io.StringIO()
+    with redirect_stdout(out), redirect_stderr(err):
+        code = _root().main(line.split(), standalone_mode=False)
+    return SimpleNamespace(code=code or 0, out=out.buffer.getvalue().decode("utf-8-sig"), err=err.getvalue())
+
+
+def warned(read):
+    """Return what a reader returns, and whether it has warned that this is incomplete."""
+    with warnings.catch_warnings(record=True, action="always", category=IncompleteWarning) as notes:
+        return read(), bool(notes)
+
+
+def save_image(path, color):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(graphs.picture((32, 32), {"green": "lime"}.get(color, color)))
+
+
+def save_video(path, colors):
+    """Write an MP4 with a key frame of each color, and its index first."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with av.open(path, "w", options={"movflags": "faststart"}) as container:
+        stream = container.add_stream("libx264", 5, {"g": "1", "preset": "ultrafast"}, width=64, height=64)
+        for color in colors:
+            container.mux(stream.encode(av.VideoFrame.from_image(Image.new("RGB", (64, 64), color))))
+        container.mux(stream.encode())

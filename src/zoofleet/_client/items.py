@@ -310,7 +310,7 @@ class ItemReader:
             return None
         item_id, item = _read_one(source, self._position, self._limit)
         if isinstance(item, vision_pb2.Item):
-            if identity is None and skipper.done is not None:
+            if identity is None and (skipper.done is not None or any(each.uri for each in item.media)):
                 name, version = identity = identity_of(item, own_id)
                 if skipper.skips(own_id, (name or item_id, version)):
                     return None

@@ -177,3 +177,11 @@ def test_a_notebook_shows_a_progress_bar():
     *_, bar, value = (each["content"]["data"] for each in messages if "data" in each["content"])
     assert "Results" in bar["text/html"] and "3/3" in bar["text/html"] and value["text/plain"] == "9"
     assert "Warning" not in "".join(each["content"].get("text", "") for each in messages)
+
+
+@pytest.mark.parametrize("options", ["--skip-done out", "--output-format delta"])
+def test_a_moved_project_gets_a_warning(options):
+    command(f"submit in -m {CLASSIFIER} {options}")
+    Path("in").rename("moved")
+    ended = command(f"submit moved -m {CLASSIFIER} {options}")
+    assert "moved" in (ended.out + ended.err).partition("warning:")[2].partition("\n")[0]

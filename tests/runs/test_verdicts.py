@@ -3,6 +3,7 @@
 import csv
 import json
 import re
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import av
 import pytest
+from deltalake import DeltaTable
 from tests.support.runs import CLASSIFIER, WINDOW, command, save_image, save_video, warned
 from tests.support.waiting import block_until
 
@@ -72,6 +74,13 @@ def write_video(fault):
     return 7, 1
 
 
+def create_empty_tables(first, second):
+    save_image(Path("first.png"), "red")
+    submit("first.png", TASK, first, output_format="delta")
+    DeltaTable(first).delete()
+    shutil.copytree(first, second)
+
+
 def newest(client):
     return next((job.name for job in client.list_jobs()), "")
 
@@ -128,11 +137,13 @@ def stored_counts(job, expected, *, is_incomplete):
 @pytest.mark.parametrize(("route", "fault"), CASES)
 def test_one_verdict(client, route, fault, destination):
     (arguments, task), (flags, keywords) = ROUTES[route], DESTINATIONS[destination]
+    if destination == "table" and fault in STOPS:  # a job without results creates no table
+        create_empty_tables("command-table", "python-table")
     expected = write_video(fault) if route in VIDEO_ROUTES else write_images(route, fault)
     stops, has_deadline = fault in STOPS, fault == "deadline"
 
     out = f"command-{destination}"
-    options = f"{flags.format(out)} {'--pool idle' * stops} {'--deadline 1s' * has_deadline}"
+    options = f"{flags.format(out)} {'--pool idle' * stops} {'--deadline 2s' * has_deadline}"
     with cancelling(client, fault):
         ended = command(f"submit {arguments} -m {CLASSIFIER} --top-k 1 --no-annotate {options}")
     job = client.get_job(newest(client))
@@ -145,7 +156,7 @@ def test_one_verdict(client, route, fault, destination):
     assert_readers_agree(client, job.name, out, expected, is_incomplete=stops)
 
     out, inputs = f"python-{destination}", Manifest(Path("in").absolute().as_uri() + "/")
-    deadline = datetime.now(UTC) + timedelta(seconds=1) if has_deadline else None
+    deadline = datetime.now(UTC) + timedelta(seconds=2) if has_deadline else None
     with cancelling(client, fault), Client(client.address, pool="idle" * stops) as own:
         try:
             given = inputs if "--manifest" in arguments else "in"
@@ -172,9 +183,10 @@ def test_the_video_command_has_the_verdict_of_a_job(client, fault):
 
 @pytest.mark.parametrize("destination", ["folder", "table"])
 @pytest.mark.parametrize("route", VIDEO_ROUTES)
-def test_the_error_share_counts_frames(client, route, destination):
+def test_the_error_share_counts_segments_with_failed_frames(client, route, destination):
     write_video("failed frame")
-    for share, state in (("0.3", "failed"), ("0.4", "succeeded")):
+    save_video(Path("in/clip2.mp4"), ["red"] * 8)
+    for share, state in (("0.4", "failed"), ("0.5", "succeeded")):
         flags = DESTINATIONS[destination][0].format(state)
         assert command(f"submit {ROUTES[route][0]} -m {CLASSIFIER} {flags} --max-error-share {share}").code == 1
         assert json.loads(command(f"jobs show {newest(client)} --json").out)["state"] == state

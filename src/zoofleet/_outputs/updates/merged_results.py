@@ -83,6 +83,11 @@ class FolderResults(ResultFile):
         return kept_notice(self._run.kept_count, self._job) if self._run.kept_count else ""
 
     @property
+    def merge_warnings(self) -> list[str]:
+        """After `close`, the merge's other warnings, such as about moved files."""
+        return self._run.warnings
+
+    @property
     def replaced_count(self) -> int:
         """After `close`, how many earlier results were replaced. A merge counts a video once per model."""
         return self._run.replaced_count
@@ -228,7 +233,9 @@ class FolderResults(ResultFile):
             self._apply(logged["renames"], logged["stale"])
         elif "offset" in logged and logged["check"] == self._check(logged["offset"]):
             self._complete_last_line()
-            self._commit(Run(logged["offset"], files, logged.get("weights", {}), time=logged.get("time", 0)))
+            killed = Run(logged["offset"], files, logged.get("weights", {}), time=logged.get("time", 0))
+            self._commit(killed)
+            self._run.warnings += killed.warnings
         path.unlink()
 
     @contextmanager

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import datetime
 from importlib.util import find_spec
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, TypeAlias
 
 from zoofleet import Client, Detect, Infer, Task
 from zoofleet._catalog import ModelName
@@ -42,8 +42,8 @@ _COPIES: Final = {
     Format.COCO: tuple(f"{_COCO_FOLDER}/{name}" for names in _COCO_FILES.values() for name in names),
 }
 
-_CHECKSUMS: Final = f".{RESULTS_FILE}.copies"
-"""The checksum of each copy as it was written, which tells it from a file that the user has saved or edited."""
+_Publish: TypeAlias = Callable[[Path, Path], object]
+"""Moves a complete file to its name."""
 
 
 def can_write(destination: Destination, tasks: Sequence[Task]) -> bool:
@@ -76,48 +76,63 @@ def update(destination: Destination, client: Client, tasks: Sequence[Task], tena
         if destination.file is not None and destination.copy is not None:
             _convert(folder / RESULTS_FILE, destination.file, destination.copy)
             return
-        forms = [form for form in _COPIES if form is destination.copy or _remove_outdated(folder, form)]
-        for form in forms:
+        record = _Record(folder)
+        for form, names in _COPIES.items():
+            if form is not destination.copy and not record.has_unchanged(form):
+                continue
             if form is Format.COCO and _fits_coco(tasks):
-                _write_coco(folder, client, tasks[0], tenant)
+                _write_coco(folder, client, tasks[0], tenant, record.publish)
             elif form is Format.CSV or (form is Format.PARQUET and find_spec("pyarrow")):
-                _convert(folder / RESULTS_FILE, folder / _COPIES[form][0], form)
+                _convert(folder / RESULTS_FILE, folder / names[0], form, record.publish)
             else:
+                for name in names:
+                    (folder / name).unlink(missing_ok=True)
                 notice(f"Removed the {form.value} copy of the earlier results in {folder}.")
-        if forms:
-            written = {name: checksum for form in forms for name, checksum in _checksums(folder, form).items()}
-            (folder / _CHECKSUMS).write_text(json.dumps(written), "ascii")
+
+
+class _Record:
+    """The checksums of a folder's copies, which tell them from files that the user has saved or edited."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._path = folder / f".{RESULTS_FILE}.copies"
+        self._checksums: dict[str, list[str]] = {}
+        with suppress(OSError, ValueError, TypeError):
+            self._checksums = {name: list(each) for name, each in dict(json.loads(self._path.read_bytes())).items()}
+
+    def has_unchanged(self, form: Format) -> bool:
+        """Return whether the folder has a copy in a format as a run wrote it. Warn if it has another such file."""
+        paths = [self._folder / name for name in _COPIES[form] if (self._folder / name).is_file()]
+        if changed := [path for path in paths if _checksum(path) not in self._checksums.get(path.name, ())]:
+            warn(
+                f"{changed[0]} is from an earlier run, and stays because it may have been edited; "
+                f"--output-format {form.value} replaces it"
+            )
+        return bool(paths) and not changed
+
+    def publish(self, partial: Path, target: Path) -> None:
+        """Move a new copy into place. It is recorded first, beside its predecessor, in case of a kill."""
+        checksum = _checksum(partial)
+        self._save(target.name, [*self._checksums.get(target.name, ()), checksum])
+        partial.replace(target)
+        self._save(target.name, [checksum])
+
+    def _save(self, name: str, checksums: list[str]) -> None:
+        self._checksums[name] = checksums
+        (partial := Path(f"{self._path}.part")).write_text(json.dumps(self._checksums), "ascii")
+        partial.replace(self._path)
+
+
+def _checksum(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _fits_coco(tasks: Sequence[Task]) -> bool:
     return [type(task) for task in tasks] == [Detect]
 
 
-def _checksums(folder: Path, form: Format) -> dict[str, str]:
-    found = {}
-    for name in _COPIES[form]:
-        with suppress(OSError), (folder / name).open("rb") as file:
-            found[name] = hashlib.file_digest(file, "sha256").hexdigest()
-    return found
-
-
-def _remove_outdated(folder: Path, form: Format) -> bool:
-    """Remove an earlier run's copy, and return whether there was one. One that may be the user's stays."""
-    found, written = _checksums(folder, form), {}
-    with suppress(OSError, ValueError, TypeError):
-        written = dict(json.loads((folder / _CHECKSUMS).read_bytes()))
-    if changed := [name for name, checksum in found.items() if written.get(name) != checksum]:
-        warn(
-            f"{folder / changed[0]} is from an earlier run, and stays because it may have been edited; "
-            f"--output-format {form.value} replaces it"
-        )
-        return False
-    for name in found:
-        (folder / name).unlink()
-    return bool(found)
-
-
-def _write_coco(folder: Path, client: Client, resolved: Task, tenant: str) -> None:
+def _write_coco(folder: Path, client: Client, resolved: Task, tenant: str, publish: _Publish) -> None:
     name = ModelName.parse(resolved.model)
     task = vision_pb2.Task(model=str(name))
     if name.is_custom:
@@ -134,22 +149,22 @@ def _write_coco(folder: Path, client: Client, resolved: Task, tenant: str) -> No
             for target, data in zip((folder / _COCO_FOLDER / each for each in names), contents, strict=False):
                 if chosen:
                     (partial := target.with_suffix(".part")).write_bytes(data)
-                    partial.replace(target)
+                    publish(partial, target)
                     stdout().print(escape(f"COCO → {target}"), soft_wrap=True)
                 else:
                     target.unlink(missing_ok=True)
 
 
-def _convert(source: Path, target: Path, form: Format) -> None:
+def _convert(source: Path, target: Path, form: Format, publish: _Publish = Path.replace) -> None:
     if form is Format.PARQUET:
         from zoofleet._outputs.parquet_copy import write_copy
 
-        save(target, form, lambda file: write_copy(source, file))
+        save(target, form, lambda file: write_copy(source, file), publish)
     elif form is Format.CSV:
-        save(target, form, lambda file: write_csv(lambda: csv_copy.file_records(source), file))
+        save(target, form, lambda file: write_csv(lambda: csv_copy.file_records(source), file), publish)
     else:
         with source.open("rb") as lines:
-            save(target, form, lambda file: write_lines(lines, file))
+            save(target, form, lambda file: write_lines(lines, file), publish)
 
 
 def write_csv(records: csv_copy.Records, file: BinaryIO) -> int:
@@ -166,7 +181,7 @@ def write_lines(lines: Iterable[bytes], file: BinaryIO) -> int:
     return sum(1 for _ in map(file.write, lines))
 
 
-def save(target: Path, form: Format, write: Callable[[BinaryIO], int]) -> None:
+def save(target: Path, form: Format, write: Callable[[BinaryIO], int], publish: _Publish = Path.replace) -> None:
     """Replace a file atomically by what a function writes, and print the number of rows that it returns.
 
     Raises:
@@ -176,7 +191,7 @@ def save(target: Path, form: Format, write: Callable[[BinaryIO], int]) -> None:
     try:
         with naming(target), partial.open("wb") as file:
             count = write(file)
-        partial.replace(target)
+        publish(partial, target)
     except (ValueError, TypeError, NotImplementedError) as error:  # Arrow's errors derive from these
         raise InvalidArgumentError(f"cannot write {target}: {error}") from None
     finally:

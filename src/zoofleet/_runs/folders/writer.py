@@ -16,7 +16,7 @@ from zoofleet._outputs.updates.identity import without_columns
 from zoofleet._outputs.updates.merged_results import FolderResults
 from zoofleet._portable import path_of
 from zoofleet._runs.folders.renderer import Renderer
-from zoofleet._terminal.console import counted, notice, stderr
+from zoofleet._terminal.console import counted, notice, stderr, warn
 from zoofleet._values.video import FrameResults
 from zoofleet._wire.sources import LocalSources, file_version
 from zoofleet.v1 import vision_pb2
@@ -162,8 +162,8 @@ class ResultWriter:
         """Write the remaining records, and close `results.jsonl`."""
         with self.file:
             self._renderer.close()
-        if self.file.warning:
-            stderr().print(f"[yellow]warning:[/] {self.file.warning}", soft_wrap=True)
+        for warning in filter(None, (self.file.warning, *self.file.merge_warnings)):
+            warn(warning)
         if self.file.replaced_count and not self.is_resumed:
             stderr().print(f"Replaced {counted(self.file.replaced_count, 'earlier result')}.")
 

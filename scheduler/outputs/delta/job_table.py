@@ -108,7 +108,7 @@ class JobTable:
         # An item that never ran keeps its row. For a video, such an error shows that it is incomplete.
         results = part.results if frames and not amends else part.stored
         if not frames and not self._manifest:
-            results = list(map(_with_row_name, results))
+            results = tuple(map(_with_row_name, results))
         file = self.table.write_file(self._batches(results, first, frames, last=part.last), f"part-{self._job.job_id}")
         if amends:
             requeued = Requeued(results, of_frames=frames is not None)

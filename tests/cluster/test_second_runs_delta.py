@@ -1,10 +1,13 @@
 """Any sequence of runs into one Delta table leaves what a fresh run would, and the rows of all other items."""
 
+import warnings
+
 import pytest
 from deltalake import DeltaTable, Field
 from tests.support.second_runs import FILE_KEYS, SEEDS, SecondRuns, Target, fleet_in
 
 from zoofleet import JobMode, read_output
+from zoofleet.errors import IncompleteWarning
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +24,8 @@ class Table(Target):
 
     def settle(self, client):
         for job in client.list_jobs():
-            client.wait_output(job.name)
+            with warnings.catch_warnings(action="ignore", category=IncompleteWarning):  # a revived job ends early
+                client.wait_output(job.name)
 
     def revived(self, job, folder):
         return None

@@ -58,6 +58,16 @@ async def test_up_uses_only_gpus_that_work(driver, devices, tmp_path, monkeypatc
     assert (OLD_DRIVER in capsys.readouterr().out) == (devices == ["cpu"])
 
 
+@pytest.mark.parametrize(
+    ("script", "reason"), [("kill -9 $$", "signal 9"), ("echo bad >&2; exit 1", "bad"), (":", "code 0")]
+)
+async def test_a_crashed_probe_is_reported(script, reason, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(up, "_PROBE", ("/bin/sh", "-c", script))
+    monkeypatch.setattr(shutil, "which", lambda name: name)
+    chosen, (unused,) = await up._devices(Console(), up.UpConfig(port=0, data_dir=tmp_path))
+    assert chosen == ["cpu"] and reason in unused and "probe failed" in capsys.readouterr().out
+
+
 def test_plain_doctor_checks_the_cuda_provider(gpu, monkeypatch):
     for provider, verdict in (("CPUExecutionProvider", Verdict.RISK), ("CUDAExecutionProvider", Verdict.GOOD)):
         monkeypatch.setattr(import_onnxruntime(), "get_available_providers", [provider].copy)

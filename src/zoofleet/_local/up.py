@@ -192,11 +192,16 @@ async def _probe_gpus() -> list[str | None]:
     """Return why each GPU is unusable, or None. Asks in another process, since this one never loads torch."""
     environment = _launcher.environment(*_launcher.TORCH_VARIABLES)
     process = await asyncio.create_subprocess_exec(
-        *_PROBE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL, env=environment
+        *_PROBE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, env=environment
     )
-    output, _ = await process.communicate()
-    problems: list[str | None] = json.loads(output) if process.returncode == 0 else []
-    return problems
+    output, errors = await process.communicate()
+    if not (code := process.returncode):
+        with suppress(ValueError):  # libraries may print before the answer
+            problems: list[str | None] = json.loads(output.strip().rpartition(b"\n")[2])
+            return problems
+    ending = f"signal {-code}" if code and code < 0 else f"exit code {code}"
+    reason = errors.decode(errors="replace").strip().rpartition("\n")[2][:200] or "no message"
+    return [f"the GPU probe failed with {ending} ({reason}), so no GPU is used; run 'zoofleet doctor --gpu'"]
 
 
 class _Cluster:

@@ -158,9 +158,9 @@ async def test_ids_are_unique_across_parts(tmp_path, manifest):
         (tmp_path / day).mkdir()
         (tmp_path / day / "part-0.jsonl").write_text("\n".join(map(json.dumps, rows)))
     read = await Read.of(tmp_path, manifest)
-    assert list(read.media) == ["a/1.jpg", "https://example.org/2.jpg", "sku", "b/1.jpg"]
+    assert list(read.media) == ["a/1.jpg", "https://example.org/2.jpg", "sku", "b/1.jpg", "https://example.org/2.jpg#2"]
     assert "already used on line 3 of a/part-0.jsonl" in read.errors["line 3 of b/part-0.jsonl"]
-    assert len(read.errors) == 4
+    assert len(read.errors) == 3
     await read.check_takeovers()
 
 

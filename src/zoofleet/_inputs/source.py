@@ -22,10 +22,11 @@ from zoofleet._inputs.formats.runs import RowRun, grouped, rows_of
 from zoofleet._inputs.formats.table_rows import TableFile, TableRows
 from zoofleet._inputs.reading.budget import keep
 from zoofleet._inputs.reading.parquet_file import UnreadableError
-from zoofleet._media.discovery import SHARD_SUFFIXES
+from zoofleet._media.discovery import SHARD_SUFFIXES, FileKind, kind_of
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import redacted, shown
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
+from zoofleet._wire.sources import uri_name
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
@@ -194,22 +195,28 @@ def _unique_items(
 
 
 def _checked(rows: Iterator[Row | RowRun], place: Callable[[int], str]) -> Iterator[Row | RowRun]:
-    """Turn the rows that repeat an id or name a shard into errors."""
-    ids = _Ids()
+    """Number the rows that repeat an image, and turn those that repeat an id or name a shard into errors."""
+    ids, numbers = _Ids(), _RepeatNumbers()
     for block in _blocks(rows):
         runs = [each if isinstance(each, RowRun) else RowRun([each.line], [each.item_id], each.uris) for each in block]
         lines = list(chain.from_iterable(run.lines for run in runs))
         repeats = ids.add(list(chain.from_iterable(run.ids for run in runs)), lines)
         earlier = {lines[position]: line for position, line in repeats.items()}
+        renamed = numbers.new_ids(row for row in rows_of(block) if row.line in earlier) if earlier else {}
+        if renamed:
+            taken = ids.add(list(renamed.values()), list(renamed))
+            renamed = {line: name for position, (line, name) in enumerate(renamed.items()) if position not in taken}
         for each, run in zip(block, runs, strict=True):
             if earlier.keys().isdisjoint(run.lines) and not any(map(str.endswith, run.uris, repeat(SHARD_SUFFIXES))):
                 yield each
             else:
-                yield from grouped(_checked_row(row, earlier.get(row.line), place) for row in rows_of([each]))
+                yield from grouped(_checked_row(row, earlier.get(row.line), renamed, place) for row in rows_of([each]))
 
 
-def _checked_row(row: Row, earlier: int | None, place: Callable[[int], str]) -> Row:
-    if earlier is not None and row.error is None:
+def _checked_row(row: Row, earlier: int | None, renamed: dict[int, str], place: Callable[[int], str]) -> Row:
+    if row.line in renamed:
+        row = row._replace(item_id=renamed[row.line])
+    elif earlier is not None and row.error is None:
         problem = f"item_id {redacted(row.item_id)!r} is already used on {place(earlier)}"
         return row._replace(item_id=place(row.line), error=InvalidArgumentError(f"{place(row.line)}: {problem}"))
     if row.uris and row.uris[0].endswith(SHARD_SUFFIXES):
@@ -241,6 +248,32 @@ def to_item(row: Row, skipped: SkipCounts = UNCOUNTED) -> ManifestItem:
     if row.error is not None:
         return ManifestItem(row.item_id, row.error, skipped, columns=row.columns)
     return ManifestItem(row.item_id, row, skipped, None, row.uris)
+
+
+class _RepeatNumbers:
+    """Names the later rows of an image `URI#2`, `URI#3` and so on.
+
+    Unlike a line number, this survives changes to other rows. Outputs take such an id for one that the user chose, so
+    it has the absolute URI: `cat.jpg#2` would replace the result of another folder's `cat.jpg#2`.
+    """
+
+    _ENTRY_BYTES = 100
+    _NUMBER_BYTES = 11
+
+    def __init__(self) -> None:
+        self._counts: dict[int, int] = {}
+
+    def new_ids(self, repeats: Iterable[Row]) -> dict[int, str]:
+        """Return the ids by line. A video gets none, because its objects would be counted twice."""
+        ids, before = {}, len(self._counts)
+        for row in repeats:
+            if row.has_id or row.error is not None or kind_of(location(row.uris[0])) is FileKind.VIDEO:
+                continue
+            name = " ".join(map(uri_name, row.uris))
+            number = self._counts[hash(name)] = self._counts.get(hash(name), 1) + 1
+            ids[row.line] = f"{shortened(name, MAX_ITEM_ID_BYTES - self._NUMBER_BYTES)}#{number}"
+        keep(self, self._ENTRY_BYTES * (len(self._counts) - before))
+        return ids
 
 
 class _Ids:

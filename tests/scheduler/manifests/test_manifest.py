@@ -214,7 +214,7 @@ def test_ids_that_were_used_before(shelf: Shelf, monkeypatch: pytest.MonkeyPatch
     names = [f"{dice.randrange(700)}.jpg" for _ in range(1_000)]
     first: dict[str, int] = {}
     expected: list[tuple[str, object]] = []
-    for line, name in enumerate(names, 1):
+    for line, name in enumerate(names, 2):
         if name in first:
             error = f"line {line}: item_id {name!r} is already used on line {first[name]}"
             expected.append((f"line {line}", error))
@@ -222,7 +222,7 @@ def test_ids_that_were_used_before(shelf: Shelf, monkeypatch: pytest.MonkeyPatch
             first[name] = line
             expected.append((name, [f"file://{shelf.folder}/{name}"]))
     for start in (0, 1, 15, 16, 17, 500, 999, 1_000, 2_000):
-        items = shelf.items("m.txt", "\n".join(names), start)
+        items = shelf.items("m.csv", "\n".join(["uri,item_id", *(f"{name},{name}" for name in names)]), start)
         assert [(each.item_id, said(each)) for each in items] == expected[start:]
 
 
@@ -345,3 +345,15 @@ def test_the_column_may_be_named_url(shelf: Shelf, tmp_path: Path) -> None:
         table = pa.table(dict(zip(names, (["a"], ["b"]), strict=False)))
         parquet.write_table(table, tmp_path / "rows")
         assert shelf.read("m.parquet", (tmp_path / "rows").read_bytes()) == expected
+
+
+def test_repeated_images_without_ids_are_numbered(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manifest, "_BLOCK_ITEMS", 16)
+    ids = ["a.jpg", *(f"file://{shelf.folder}/a.jpg#{number}" for number in range(2, 1201))]
+    assert list(shelf.read("m.txt", "a.jpg\n" * 1200)) == ids
+    assert list(shelf.read("m.txt", "a.mp4\n" * 2)) == ["a.mp4", "line 2"]
+
+
+def test_ids_above_64_bits_are_exact(shelf: Shelf) -> None:
+    ids = [str(each) for each in (1, 2**64, 2**64 + 1, -(2**63) - 1, 2**127)]
+    assert list(shelf.read("m.jsonl", "".join(f'{{"uri": "a.jpg", "item_id": {each}}}\n' for each in ids))) == ids

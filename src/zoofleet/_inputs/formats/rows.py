@@ -50,6 +50,8 @@ class Row(NamedTuple):
     deadline: Timestamp | None = None
     error: ZoofleetError | None = None
     columns: bytes = b""
+    has_id: bool = False
+    """Whether the line gives the id, which is otherwise its URI."""
 
 
 def to_row(line: int, value: object, folder: str) -> Row:
@@ -64,11 +66,12 @@ def to_row(line: int, value: object, folder: str) -> Row:
             texts: Sequence[str] = (text,)
         else:
             texts = _texts(text, given.get("uri2"))
-        item_id = id_text(given.get("item_id")) or shortened(" ".join(texts), MAX_ITEM_ID_BYTES)
+        own_id = id_text(given.get("item_id"))
+        item_id = own_id or shortened(" ".join(texts), MAX_ITEM_ID_BYTES)
         if item_id.startswith("line ") and item_id[5:].isdecimal():
             raise ValueError(f"item_id is {item_id!r}, which is reserved for lines with errors")
         uris = [resolved(folder, text) for text in texts]
-        return Row(line, item_id, uris, _deadline(given.get("deadline")))
+        return Row(line, item_id, uris, _deadline(given.get("deadline")), None, b"", bool(own_id))
     except ValueError as error:
         return Row(line, f"line {line}", error=InvalidArgumentError(f"line {line}: {redacted(str(error))}"))
 

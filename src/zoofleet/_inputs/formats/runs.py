@@ -32,9 +32,11 @@ class RowRun:
     lines: Sequence[int]
     ids: Sequence[str]
     uris: Sequence[str]
+    has_ids: bool = False
 
     def __iter__(self) -> Iterator[Row]:
-        return map(Row, self.lines, self.ids, ([uri] for uri in self.uris))
+        rows = zip(self.lines, self.ids, self.uris, strict=True)
+        return (Row(line, item_id, [uri], None, None, b"", self.has_ids) for line, item_id, uri in rows)
 
 
 def to_runs(entries: Entries, folder: str) -> Iterator[Row | RowRun]:
@@ -43,7 +45,8 @@ def to_runs(entries: Entries, folder: str) -> Iterator[Row | RowRun]:
         if not isinstance(value, Fields):
             yield to_row(line, value, folder)
         elif (ids := _valid_ids(value.columns)) is not None:
-            yield RowRun(range(line, line + len(ids)), ids, _resolved(value.columns["uri"], folder))
+            uris = _resolved(value.columns["uri"], folder)
+            yield RowRun(range(line, line + len(ids)), ids, uris, "item_id" in value.columns)
         else:
             for number, record in enumerate(zip(*value.columns.values(), strict=True), line):
                 yield to_row(number, dict(zip(value.columns, record, strict=True)), folder)
@@ -57,16 +60,19 @@ def rows_of(runs: Iterable[Row | RowRun]) -> Iterator[Row]:
 
 def grouped(rows: Iterable[Row | RowRun]) -> Iterator[Row | RowRun]:
     """Join the consecutive rows that a run can hold."""
-    for is_plain, group in groupby(rows, _is_plain):
-        if is_plain:
+    for has_ids, group in groupby(rows, _run_key):
+        if has_ids is not None:
             lines, ids, uris, *_ = zip(*group, strict=True)
-            yield RowRun(lines, ids, [uri for (uri,) in uris])
+            yield RowRun(lines, ids, [uri for (uri,) in uris], has_ids)
         else:
             yield from group
 
 
-def _is_plain(row: Row | RowRun) -> bool:
-    return isinstance(row, Row) and len(row.uris) == 1 and not (row.deadline or row.error or row.columns)
+def _run_key(row: Row | RowRun) -> bool | None:
+    """Return `has_ids` of the run that can hold a row; None if none can."""
+    if isinstance(row, Row) and len(row.uris) == 1 and not (row.deadline or row.error or row.columns):
+        return row.has_id
+    return None
 
 
 def _valid_ids(columns: Mapping[str, Sequence[Any]]) -> Sequence[str] | None:

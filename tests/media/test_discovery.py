@@ -5,10 +5,12 @@ import random
 import re
 from pathlib import Path
 
+import av
 import pytest
 
 from zoofleet import Classify, ClassifyClip, EstimateFlow
 from zoofleet._media.discovery import FileKind, discover, frame_pairs
+from zoofleet._media.own_outputs import VIDEO_COMMENT
 from zoofleet._runs.inputs import choose
 from zoofleet.errors import InvalidMediaError, MediaNotFoundError
 
@@ -38,7 +40,7 @@ def test_each_file_of_a_folder_gets_its_kind(make):
         "notes.xyz": "unsupported",
         "shard.tar": "shard",
         ".git/a.jpg": "hidden",
-        "out/annotated/a.jpg": "output",
+        "out/annotated/a-resnet18.jpg": "output",
         "sub/b.avif": "image",
     }
     make(*expected)
@@ -69,14 +71,14 @@ def test_named_files_are_inputs_except_for_sidecars_among_others(make):
 @pytest.mark.parametrize(
     ("path", "out", "images"),
     [
-        (".", "out", ["a.jpg", "annotated/a.jpg"]),
-        ("**/*.jpg", "out", ["a.jpg", "annotated/a.jpg"]),
-        (".", ".", ["a.jpg", "out/annotated/a.jpg"]),
-        ("out/annotated", "out", ["out/annotated/a.jpg"]),
+        (".", "out", ["a.jpg", "annotated/a-resnet18.jpg"]),
+        ("**/*.jpg", "out", ["a.jpg", "annotated/a-resnet18.jpg"]),
+        (".", ".", ["a.jpg", "out/annotated/a-resnet18.jpg"]),
+        ("out/annotated", "out", ["out/annotated/a-resnet18.jpg"]),
     ],
 )
 def test_the_output_folder_is_skipped_unless_it_is_asked_for(make, path, out, images):
-    make("a.jpg", "annotated/a.jpg", "out/annotated/a.jpg")
+    make("a.jpg", "annotated/a-resnet18.jpg", "out/annotated/a-resnet18.jpg")
     assert discover([path], outputs=[Path(out).absolute()]).take(FileKind.IMAGE) == images
 
 
@@ -131,4 +133,15 @@ def test_processed_plus_skipped_is_found(make, seed):
         processed = {path for files in found.items.values() for path in files} | set(found.videos)
         skipped = sum(int(re.match(r"skipped (\d+) \w", line)[1]) for line in found.skipped)
         assert len(processed) + skipped == total
-        assert not any(path.startswith(("out/", ".")) or path.endswith((".xmp", ".txt")) for path in processed)
+        assert not any(path.startswith(".") or path.endswith((".xmp", ".txt")) for path in processed)
+
+
+def test_an_annotated_video_is_told_from_an_original_beside_its_results(make):
+    make("label_maps/drawn-frames/000001-fcn_resnet50.png", "label_maps/own-frames/000001-left.png")
+    for name, comment in (("drawn", VIDEO_COMMENT), ("original", "")):
+        Path(f"{name}.jsonl").write_text('{"frame": 0, "pts": 0.0, "results": []}\n')
+        with av.open(f"{name}.mp4", "w") as video:
+            video.metadata["comment"] = comment
+            stream = video.add_stream("mpeg4", width=16, height=16)
+            video.mux([*stream.encode(av.VideoFrame(16, 16)), *stream.encode()])
+    assert discover(["."]).take(FileKind.OUTPUT) == ["drawn.mp4", "label_maps/drawn-frames/000001-fcn_resnet50.png"]

@@ -12,21 +12,20 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import StrEnum
+from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 from urllib.parse import quote
 
-from zoofleet._kinds import ATTACHMENTS
+from zoofleet._media.own_outputs import RESULT_FOLDERS as RESULT_FOLDERS
+from zoofleet._media.own_outputs import OwnOutputs
 from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES
 from zoofleet._portable import slashed
 from zoofleet.errors import InvalidMediaError, MediaNotFoundError
 
 HEAD_BYTES: Final = 16
 """Bytes at the start of a file that identify its format."""
-
-RESULT_FOLDERS: Final = ("annotated", *sorted(ATTACHMENTS.values()))
-"""The subfolders that commands and job outputs write images to."""
 
 TAR_SUFFIXES: Final = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 SHARD_SUFFIXES: Final = (*TAR_SUFFIXES, ".parquet")
@@ -252,7 +251,8 @@ def discover(paths: Collection[str], *, named_as: FileKind | None = None, output
             globs such as `photos/**/*.jpg`. A named file is an input whatever its name, except for sidecars and
             archives among other paths, as a shell's `photos/*` gives them.
         named_as: the kind of all named files. None to tell videos from images by name or content.
-        outputs: the folders that the command writes to. Their files are no inputs unless a path points into them.
+        outputs: folders that are known to be outputs; others are recognized by their content. The files that Zoofleet
+            has written are no inputs unless a path points into their output.
 
     Raises:
         MediaNotFoundError: a path does not exist.
@@ -271,18 +271,10 @@ def discover(paths: Collection[str], *, named_as: FileKind | None = None, output
     return search.inputs
 
 
-def output_folders(root: str, outputs: Iterable[str]) -> tuple[str, ...]:
-    """Return the folders to leave out of a search of `root`. All paths or URIs are absolute and end with `/`.
-
-    An output folder below the root is left out whole. Of the root itself, only the subfolders with results are.
-    """
-    folders: list[str] = []
-    for output in outputs:
-        if output == root:
-            folders += (f"{output}{name}/" for name in RESULT_FOLDERS)
-        elif output.startswith(root):
-            folders.append(output)
-    return tuple(folders)
+def _open_regular(path: str) -> BinaryIO:
+    if not Path(path).is_file():  # opening a pipe would block
+        raise FileNotFoundError(path)
+    return Path(path).open("rb")
 
 
 def _real(folder: str | Path) -> str:
@@ -310,12 +302,13 @@ class _Search:
         if not matches:
             raise InvalidMediaError(f"{pattern!r} matches no files")
         root = re.split(r"[^/]*[*?[]", pattern, maxsplit=1)[0]
-        left_out = output_folders(_real(root), self._outputs)
+        own = OwnOutputs(_real(root), pattern[len(root) :], _open_regular, os.listdir, self._outputs)
+        real = lru_cache(64)(_real)
         for match in map(Path, matches):
             if match.is_dir():
                 continue
             path = slashed(match)
-            if left_out and _real(match.parent).startswith(left_out):
+            if own.has(real(match.parent), match.name):
                 self._add(path, FileKind.OUTPUT)
             elif _SYSTEM_FOLDER.search("/" + path.removeprefix(slashed(Path(root)))):
                 self._add(path, FileKind.HIDDEN)
@@ -327,12 +320,11 @@ class _Search:
     def add_folder(self, root: str) -> None:
         self._roots.add(root)
         self.inputs.left.pop(root, None)  # a link that the search of its parent did not follow
-        left_out = output_folders(_real(root), self._outputs)
+        own = OwnOutputs(_real(root), "", _open_regular, os.listdir, self._outputs)
         # A stack rather than recursion, which deep folders would exhaust. The last value overrides the files' kinds.
         waiting: list[tuple[str, str, FileKind | None]] = [(root, _real(root), None)]
         while waiting:
             folder, real, inherited = waiting.pop()
-            inherited = FileKind.OUTPUT if real in left_out else inherited
             try:
                 with os.scandir(folder) as listing:
                     entries = sorted(listing, key=lambda entry: entry.name)
@@ -347,6 +339,7 @@ class _Search:
                     kind = kind or (FileKind.HIDDEN if entry.name in _SYSTEM_FOLDERS else None)
                     below.append((path, f"{real}{entry.name}/", kind))
                 elif path not in self._roots:
+                    kind = kind or (FileKind.OUTPUT if own.has(real, entry.name) else None)
                     is_file = entry.is_file(follow_symlinks=False) or os.path.isfile(path)  # noqa: PTH113 - never raises
                     self._add(path, kind or _kind_in_folder(path, is_file=is_file))
             waiting += reversed(below)

@@ -12,6 +12,7 @@ from tests.support.waiting import until
 from zoofleet import AsyncClient, Classify, ClassifyClip, EstimateFlow, JobState, Manifest
 from zoofleet._inputs.cursors import UNCOUNTED
 from zoofleet._media.discovery import FileKind, discover
+from zoofleet._media.own_outputs import VIDEO_COMMENT
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
 from zoofleet.scheduler import SchedulerConfig
@@ -60,6 +61,7 @@ async def test_a_folder_manifest_selects_what_submit_does_from_any_item_on(tmp_p
         name = rng.choice(folders) + rng.choice(["1", "2", "10", "照片", ".x"]) + rng.choice(suffixes)
         make(tmp_path, [name], rng.choice([b"text", b"\x89PNG"]))
     (tmp_path / "link").symlink_to(tmp_path)
+    make(tmp_path, ["out/results.jsonl", "out/annotated/1-resnet18.jpg", "out/annotated/own.jpg"])
     inputs = discover([str(tmp_path)], outputs=[tmp_path / "out"])
     kind = FileKind.VIDEO if isinstance(task, ClassifyClip) else FileKind.IMAGE
     taken = inputs.take_pairs() if isinstance(task, EstimateFlow) else inputs.take(kind)
@@ -84,15 +86,23 @@ def test_a_link_that_cannot_be_followed_is_an_item(tmp_path, target):
 
 def test_buckets_are_filtered_by_name_and_patterns_with_a_suffix_are_not():
     storage, top = Storage(["memory://listing"]), "memory://listing/"
-    for name in ("1.jpg", "1.txt", "2", "3.mp4", "_SUCCESS", ".a/.b", "out/label_maps/1.png"):
+    for name in ("1.jpg", "1.txt", "2", "3.mp4", "_SUCCESS", ".a/.b", "out/label_maps/00000000-1.png"):
         storage.write(top + name, b"x")
-    output = jobs_pb2.Output(uri=f"{top}out")
-    assert listed(storage, spec_of(top, output=output)) == (
+    assert listed(storage, spec_of(top, result_folders=[f"{top}out"]))[1]["output"] == 1
+    storage.write(f"{top}out/_job.json", b'{"job": "jobs/1"}')
+    assert listed(storage, spec_of(top)) == (
         [f"{top}1.jpg", f"{top}2"],
-        {"sidecar": 2, "video": 1, "hidden": 1, "output": 1},
+        {"sidecar": 2, "video": 1, "hidden": 1, "output": 2},
     )
     assert listed(storage, spec_of(f"{top}1*")) == ([f"{top}1.jpg"], {"sidecar": 1})
     assert listed(storage, spec_of(f"{top}*.mp4")) == ([f"{top}3.mp4"], {})
+
+
+def test_annotated_videos_in_a_bucket_are_skipped():
+    storage, top = Storage(["memory://clips"]), "memory://clips/"
+    for name, data in {"a.jsonl": "", "a.mp4": "original", "b.jsonl": "", "b.mp4": VIDEO_COMMENT}.items():
+        storage.write(top + name, data.encode())
+    assert listed(storage, spec_of(f"{top}*.mp4", ClassifyClip("s3d"))) == ([f"{top}a.mp4"], {"output": 1})
 
 
 async def test_a_job_that_an_older_scheduler_began_keeps_all_its_files(tmp_path):

@@ -1,0 +1,145 @@
+"""Recognizes the files that Zoofleet has written, so that no search takes them for inputs.
+
+Users keep their own files in output folders, and datasets use the same folder names. So a file counts only if it has
+the name of an output's file, and the content of its folder proves that Zoofleet has written there.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from functools import lru_cache
+from typing import BinaryIO, Final
+
+from zoofleet._catalog import all_builders
+from zoofleet._kinds import ATTACHMENTS
+from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
+
+RESULT_FOLDERS: Final = ("annotated", *sorted(ATTACHMENTS.values()))
+"""The subfolders that commands and job outputs write images to."""
+
+VIDEO_COMMENT: Final = "Annotated by Zoofleet"
+"""The `comment` tag of an annotated video. Without it, `NAME.mp4` beside `NAME.jsonl` may be the original."""
+
+_RESULTS: Final = "results.jsonl"
+_JOURNAL: Final = f".{_RESULTS}.journal"
+_MARKER: Final = f".{_RESULTS}.unfinished"
+_PROBE_BYTES: Final = 16 * 1024
+_UNREADABLE: Final = (OSError, ValueError, InvalidArgumentError, NotFoundError, PermissionDeniedError)
+
+_KINDS: Final = "|".join(RESULT_FOLDERS)
+_SUBFOLDER: Final = re.compile(rf"(.*?/)(_zoofleet/)?({_KINDS}|_delta_log)/([^/]+-frames/)?", re.DOTALL)
+_EXPLICIT: Final = re.compile(rf"(^|/)(({_KINDS})/|results\.)")
+_RECORD: Final = re.compile(
+    rb'\{"(item|video)": ?"(?=.*"model": ?").*("task": ?"\w+", ?"duration"|"error": ?\{"type"|"task_digest")'
+)
+_NAMED_FILE: Final = rf'"(?:{_KINDS})/(?:[^"\\]|\\.)+"'.encode()
+_DRAWN: Final = re.compile(r".*?-(\w+)(-\d+)?\.(jpg|png|flo|mp4)", re.DOTALL)
+_NUMBERED: Final = re.compile(r"(\d{6,}|[\w.-]+-\d+)-.*\.(png|flo)")
+_PART: Final = re.compile(r"(part|images|errors)-[\w.-]+\.(parquet|jsonl?)|manifest\.json|_job\.json")
+_SUFFIXES: Final = (".mp4", ".parquet", ".jsonl", ".json", ".csv")
+
+
+class OwnOutputs:
+    """The outputs below one searched folder. Ordinary images cause no reads, and other files a few per folder.
+
+    Folders are absolute paths or decoded URIs, and end with `/`.
+
+    Args:
+        root: the searched folder. An output that starts above it was asked for, as were the tables in the root itself.
+        pattern: the glob below the root, if any. One that spells out a name such as `annotated/` asks for outputs.
+        opener: opens a file.
+        lister: returns the names of a folder's `.jsonl` files, and possibly others.
+        known: output folders that need no proof.
+
+    Attributes:
+        is_run: returns whether a folder is the `--out` of a run.
+    """
+
+    def __init__(
+        self,
+        root: str,
+        pattern: str,
+        opener: Callable[[str], BinaryIO],
+        lister: Callable[[str], Iterable[str]],
+        known: Collection[str] = (),
+    ) -> None:
+        self._root, self._open, self._list, self._known = root, opener, lister, known
+        self._is_asked_for = _EXPLICIT.search(pattern) is not None
+        self._subfolder = lru_cache(64)(_SUBFOLDER.fullmatch)
+        self._head = lru_cache(64)(self._read_head)
+        self.is_run = lru_cache(64)(self._find_run)
+        self._named = lru_cache(4)(self._read_named)
+        self._records = lru_cache(16)(self._list_records)
+
+    def may_have(self, folder: str, name: str) -> bool:
+        """Return whether any file with this folder and suffix could be an output's."""
+        return not self._is_asked_for and (name.endswith(_SUFFIXES) or self._subfolder(folder) is not None)
+
+    def has(self, folder: str, name: str) -> bool:
+        """Return whether Zoofleet has written a file. Raises the transient errors of the opener and the lister."""
+        if not self.may_have(folder, name):
+            return False
+        if (found := self._subfolder(folder)) and self._is_in_subfolder(found, name):
+            return True
+        if name.endswith(".mp4"):
+            return hash(f"{name[:-4]}.jsonl") in self._records(folder) and self._is_annotated(folder + name)
+        if _PART.fullmatch(name):
+            return folder != self._root and (self._is_job(folder) or self._is_table(folder))
+        if name in (_RESULTS, "results.csv", "results.parquet") and folder != self._root and self.is_run(folder):
+            return True
+        is_in_bucket = "://" in folder and not folder.startswith("file:")  # where each shard would cost requests
+        return name.endswith((".csv", ".parquet")) and not is_in_bucket and self.is_run(f"{folder}{name}-files/")
+
+    def _is_in_subfolder(self, found: re.Match[str], name: str) -> bool:
+        output, of_table, kind, of_video = found.groups()
+        if output != self._root and self._root.startswith(output):
+            return False
+        if kind == "_delta_log":
+            return output != self._root and self._is_table(output)
+        if kind != "annotated" and _NUMBERED.fullmatch(name) and (of_table or of_video or self._is_job(output)):
+            return not of_video or (self._head(f"{output}{of_video[:-8]}.jsonl") or b"").startswith(b'{"frame"')
+        if of_video or not (drawn := _DRAWN.fullmatch(name)) or not self.is_run(output):
+            return False
+        return drawn[1] in all_builders() or hash(f"{kind}/{name}") in self._named(output)
+
+    def _find_run(self, folder: str) -> bool:
+        if folder in self._known or (head := self._head(folder + _RESULTS)) == b"" or _RECORD.match(head or b""):
+            return True
+        return any(self._head(folder + name) is not None for name in (_MARKER, _JOURNAL))
+
+    def _is_job(self, folder: str) -> bool:
+        return (self._head(f"{folder}_job.json") or b"").startswith(b'{"job": "jobs/')
+
+    def _is_table(self, folder: str) -> bool:
+        commit = self._head(f"{folder}_delta_log/{0:020d}.json") or b""
+        return b'"task_digest' in commit and b'"_job' in commit
+
+    def _is_annotated(self, video: str) -> bool:
+        with suppress(*_UNREADABLE), self._open(video) as file:
+            file.seek(max(file.seek(0, os.SEEK_END) - _PROBE_BYTES, 0))  # tags are written last
+            return VIDEO_COMMENT.encode() in file.read()
+        return False
+
+    def _read_head(self, path: str) -> bytes | None:
+        with suppress(*_UNREADABLE), self._open(path) as file:
+            return file.read(_PROBE_BYTES)
+        return None
+
+    def _list_records(self, folder: str) -> set[int]:
+        with suppress(*_UNREADABLE):
+            return {hash(name) for name in self._list(folder) if name.endswith(".jsonl")}
+        return set()
+
+    def _read_named(self, folder: str) -> set[int]:
+        """Return hashes of the files that a run has recorded. Some are named after a model's file, not its builder."""
+        named: set[int] = set()
+        for name, keys in ((_RESULTS, rb'"(?:annotated|label_map|flow)": ?'), (_JOURNAL, b"")):
+            pattern = re.compile(b"%s(%s)" % (keys, _NAMED_FILE))
+            with suppress(*_UNREADABLE), self._open(folder + name) as file:
+                while line := file.readline(64 * _PROBE_BYTES):
+                    named.update(hash(json.loads(path)) for path in pattern.findall(line))
+        return named

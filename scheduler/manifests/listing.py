@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import chain, dropwhile, islice
@@ -31,14 +31,15 @@ from zoofleet._media.discovery import (
     frame_pairs,
     is_hidden,
     kind_of,
-    output_folders,
     selects_type,
 )
+from zoofleet._media.own_outputs import RESULT_FOLDERS, OwnOutputs
 from zoofleet._outputs.table_formats import UNCOMMITTED
 from zoofleet._storage.calls import progress
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import LINK_MARK, redacted, shown, split_pattern
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
+from zoofleet._wire.sources import quoted
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
 from zoofleet.scheduler.manifests.shard_access import open_shard
 from zoofleet.scheduler.manifests.tables import DeltaManifest, Tables
@@ -94,13 +95,20 @@ class Listing:
         self._wanted = self._choices.wanted
         self._takes_pairs = self._wanted is FileKind.IMAGE and any(task.HasField("estimate_flow") for task in job.tasks)
         self._takes_members = not self._takes_pairs and not any(task.HasField("video") for task in job.tasks)
-        folders = (job.output.uri, *job.result_folders, *job.skip_done)
-        outputs = (self._decoded(uri).rstrip("/") + "/" for uri in folders if uri)
-        self._left_out = output_folders(self._decoded(self._root), outputs)
+        root = self._decoded(self._root)
+        self._result_folders = [self._decoded(uri).rstrip("/") + "/" for uri in job.result_folders]
+        self._own = OwnOutputs(root, pattern, lambda path: storage.open(self._encoded(path)), self._record_files)
         self._tables = Tables(storage, self._root)
         self._is_updated = (job.skip_done or job.output.format == jobs_pb2.Output.FORMAT_DELTA) and not job.output.prune
         self.total = UNCOUNTED
         self.has_uncommitted = False
+
+    @cached_property
+    def _left_out(self) -> tuple[str, ...]:
+        """The folders of other programs' results, which cannot be recognized file by file."""
+        root = self._decoded(self._root)
+        foreign = (each for each in self._result_folders if each.startswith(root) and not self._own.is_run(each))
+        return _result_folders(root, foreign)
 
     @cached_property
     def _table(self) -> DeltaManifest | None:
@@ -332,7 +340,7 @@ class Listing:
             if parent == folder and name.endswith(suffix) and name[0] != ".":  # like the previous item
                 yield uri
             elif (kind := self._kind(uri)) is self._wanted:
-                if kind_of(name) is kind:
+                if kind_of(name) is kind and not self._own.may_have(f"{parent}/", name):
                     folder, suffix = parent, name[name.rfind(".") :]
                 yield uri
             else:
@@ -348,6 +356,8 @@ class Listing:
             return FileKind.UNCOMMITTED
         if uri.endswith(LINK_MARK):
             return FileKind.LINKED_FOLDER
+        if self._is_output(uri):
+            return FileKind.OUTPUT
         if self._is_named:
             return self._wanted
         # Reading an object would cost a request. If its name does not tell, a worker decodes it or reports why not.
@@ -355,6 +365,19 @@ class Listing:
             return kind_of(uri, self._head if self._is_local else None) or self._wanted
         except (InvalidArgumentError, NotFoundError, PermissionDeniedError):
             return self._wanted
+
+    def _is_output(self, uri: str) -> bool:
+        if uri.endswith(".mp4") and self._wanted is not FileKind.VIDEO:  # it is skipped anyway, without a request
+            return False
+        folder, _, name = self._decoded(uri).rpartition("/")
+        return self._own.has(f"{folder}/", name)
+
+    def _record_files(self, folder: str) -> Iterator[str]:
+        for uri in self._storage.list(f"{self._encoded(folder)}*.jsonl"):
+            yield self._decoded(uri).rpartition("/")[2]
+
+    def _encoded(self, path: str) -> str:
+        return f"file:{quoted(path.removeprefix('file:'))}" if self._is_local else path
 
     def _head(self, uri: str) -> bytes:
         with self._storage.open(uri) as file:
@@ -392,3 +415,17 @@ def _by_folder(files: Iterator[str]) -> Iterator[list[str]]:
         entered[-1][1].append(uri)
     while entered:
         yield entered.pop()[1]
+
+
+def _result_folders(root: str, outputs: Iterable[str]) -> tuple[str, ...]:
+    """Return the folders to leave out of a search of `root`. All paths or URIs are absolute and end with `/`.
+
+    An output folder below the root is left out whole. Of the root itself, only the subfolders with results are.
+    """
+    folders: list[str] = []
+    for output in outputs:
+        if output == root:
+            folders += (f"{output}{name}/" for name in RESULT_FOLDERS)
+        elif output.startswith(root):
+            folders.append(output)
+    return tuple(folders)

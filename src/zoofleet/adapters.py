@@ -9,7 +9,8 @@ Each library is loaded by the function that needs it, and installed by its users
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import os
+from collections.abc import Hashable, Iterator, Mapping
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -20,10 +21,13 @@ from zoofleet._client.client import Client
 from zoofleet._client.items import Item
 from zoofleet._evaluate.coco import find_images, read_coco
 from zoofleet._kinds import ATTACHMENTS
+from zoofleet._local.owning_client import latest_local_cluster
 from zoofleet._outputs.records import record_of
+from zoofleet._values.arguments import optional, require
 from zoofleet._values.outcomes import OUTCOME_KINDS
 from zoofleet._values.results import Detections
-from zoofleet._values.tasks import Task
+from zoofleet._values.tasks import Task, task_of
+from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 
@@ -119,21 +123,33 @@ class Predictor:
     It can be pickled, and connects where it is called. TLS and the token are what the environment there says of them.
 
     Args:
-        task: what to run: `Classify`, `Detect` and so on.
-        column: the column that has the items: paths, encoded bytes, or images as uint8 (H, W, 3).
-        address: the scheduler as `host:port`. None for what the environment says.
+        task: what to run: `Classify`, `Detect` and so on, or a model's name.
+        column: the column that has the items: paths, URLs, encoded bytes, or images as uint8 (H, W, 3).
+        address: the scheduler as `host:port`, or a client, of which pickling keeps only the address. None for
+            ZOOFLEET_ADDRESS, or else an open `local_cluster()`, or else 127.0.0.1:50051.
         prefix: text to put before the names of the result columns, such as `predicted_`.
     """
 
-    def __init__(self, task: Task, column: str = "image", address: str | None = None, *, prefix: str = "") -> None:
+    def __init__(
+        self, task: Task | str, column: str = "image", address: str | Client | None = None, *, prefix: str = ""
+    ) -> None:
+        if isinstance(column, Client):
+            raise InvalidArgumentError("column is a client; pass it as the third argument, or as address=client")
+        optional(str, Client, address=address)
+        require("column", column, Hashable)
+        require("prefix", prefix, str)
         self._prefix = prefix
-        self._task = task
+        self._task = task_of(task)
         self._column = column
-        self._address = address
-        self._client: Client | None = None
+        self._address = address.address if isinstance(address, Client) else address
+        self._client = address if isinstance(address, Client) else None
 
     def __getstate__(self) -> dict[str, Any]:
-        return self.__dict__ | {"_client": None}
+        local = self._local_cluster()
+        return self.__dict__ | {"_client": None, "_address": local.address if local else self._address}
+
+    def _local_cluster(self) -> Client | None:
+        return None if self._address or os.environ.get(ADDRESS_VARIABLE) else latest_local_cluster()
 
     def __call__(self, batch: _Batch) -> _Batch:
         """Return a batch with its rows in their order, and columns for the results.
@@ -150,6 +166,10 @@ class Predictor:
             ZoofleetError: the cluster does not answer, or refuses the task.
         """
         table: Any = batch
+        if not isinstance(table, Mapping) and not hasattr(table, "assign"):
+            raise InvalidArgumentError(
+                f"a batch of type {type(batch).__name__}; accepted: a dict or a pandas DataFrame"
+            )
         if self._column not in table:
             raise InvalidArgumentError(f"no column {self._column!r}; the batch has {', '.join(map(str, table))}")
         names = {key: self._prefix + key for key in _result_keys(self._task)}
@@ -159,10 +179,10 @@ class Predictor:
                 "prefix='predicted_'"
             )
         items = [Item(media) for media in table[self._column]]
-        if self._client is None:
-            self._client = Client(self._address)
+        if (client := self._local_cluster() or self._client) is None:
+            client = self._client = Client(self._address)
         rows: list[dict[str, Any]] = [{} for _ in items]
-        for result in self._client.stream(self._task, items):
+        for result in client.stream(self._task, items):
             row = record_of(result, arrays=True)
             del row["item"]
             row |= {key: getattr(result.outcome, key) for key in ATTACHMENTS if hasattr(result.outcome, key)}

@@ -3,16 +3,21 @@
 import os
 import signal
 import subprocess
+from contextlib import suppress
+from itertools import islice
 from unittest.mock import Mock
 
+import numpy as np
 import psutil
 import pytest
 from tests.support.client.up import WAIT
 from tests.support.forked import PYTHON
 from tests.support.waiting import block_until
 
-from zoofleet import local_cluster
+from zoofleet import Item, Output, local_cluster, read_output
 from zoofleet._local import owning_client
+from zoofleet.adapters import Predictor
+from zoofleet.errors import IncompleteWarning
 
 OPENS_IN_A_THREAD = """
 import numpy as np
@@ -120,3 +125,18 @@ def test_a_decorated_function_has_a_cluster_during_each_call(monkeypatch):
 
     decorated = local_cluster()(running)
     assert [running(), decorated(), decorated(), running()] == [0, 1, 1, 0]
+
+
+@pytest.mark.slow
+def test_an_interrupt_saves_finished_results(data_dir, monkeypatch):
+    monkeypatch.delenv("ZOOFLEET_ADDRESS", raising=False)
+    image, model = np.zeros((32, 32, 3), np.uint8), "squeezenet1_1@random"
+    with suppress(KeyboardInterrupt), local_cluster() as client:
+        predictor = Predictor(model)
+        assert predictor.__getstate__()["_address"] == client.address
+        assert list(predictor({"image": [image]})["error"]) == [None]
+        job = client.create_job([Item(image, n) for n in range(1000)], model, output=Output(data_dir / "t", "delta"))
+        seen = {result.item_id for result in islice(client.read_results(job.name), 5)}
+        raise KeyboardInterrupt
+    with pytest.warns(IncompleteWarning, match="cancelled"):
+        assert seen <= {row["item"] for row in read_output(data_dir / "t").to_pylist() if not row["error"]}

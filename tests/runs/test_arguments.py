@@ -4,7 +4,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from zoofleet import Classify, Detect, Item, Output, VideoTask, ZoofleetError, submit
+from zoofleet import Classify, Detect, Item, Output, ZoofleetError, submit
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,6 @@ from zoofleet import Classify, Detect, Item, Output, VideoTask, ZoofleetError, s
         ({"model": Detect("resnet18")}, "resnet18"),
         ({"model": Classify("resnet18", top_k="1")}, "top_k"),
         ({"model": Detect("ssd300_vgg16", crop_task="resnet18")}, "a Classify task"),
-        ({"model": VideoTask(None)}, "model is None"),
         ({"out": None}, "out is None"),
         ({"out": "a.jpg"}, "is a file"),
         ({"out": "s3://bucket/a", "output_format": "csv"}, "jobs results"),

@@ -6,19 +6,25 @@ import asyncio
 import atexit
 import concurrent.futures
 import inspect
+import os
+import sys
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+from weakref import WeakSet
 
 from zoofleet._client.async_client import AsyncClient
+from zoofleet._client.forks import forks
 from zoofleet._client.incomplete import relayed_warnings
 from zoofleet._client.video_analysis import AsyncVideoAnalysis
 from zoofleet._portable import WINDOWS
 from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary
+from zoofleet._wire.address import ADDRESS_VARIABLE, DEFAULT_ADDRESS
 from zoofleet._wire.credentials import Credentials
-from zoofleet.errors import FailedPreconditionError
+from zoofleet.errors import FailedPreconditionError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
 __all__ = ["Client", "VideoAnalysis"]
@@ -28,12 +34,55 @@ _T = TypeVar("_T")
 
 
 class _LoopThread:
-    """An event loop in a daemon thread, one for all clients: gRPC is made for one event loop in a process."""
+    """An event loop in a daemon thread, one for all clients: gRPC is made for one event loop in a process.
+
+    If no call is in progress at a fork, all clients disconnect, so that gRPC works in both processes. Each reconnects
+    at its next call.
+    """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self.clients: WeakSet[Client] = WeakSet()
+        self.iterators: WeakSet[Any] = WeakSet()
+        self._reset()
+
+    def _reset(self) -> None:
+        self._lock = threading.RLock()
+        self._calls: set[object] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop = asyncio.Event()
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """Keep the clients connected during a block."""
+        call = object()
+        try:
+            with self._lock:
+                self._calls.add(call)
+            yield
+        finally:
+            self._calls.discard(call)
+
+    def before_fork(self) -> None:
+        self._lock.acquire()
+        if self._calls or any(each.ag_frame for each in self.iterators) or forks.is_broken:
+            return
+        if any(client._connected for client in self.clients):
+            with suppress(FailedPreconditionError):
+                self.run(self._disconnect)
+
+    def after_fork(self) -> None:
+        self._lock.release()
+
+    def in_child(self) -> None:
+        atexit.unregister(self._end)
+        forks.inherited += [self._loop, *self.iterators]
+        self._reset()
+
+    async def _disconnect(self) -> None:
+        for client in list(self.clients):
+            await client._disconnect()
+        if ending := asyncio.all_tasks() - {asyncio.current_task(), self._serving}:
+            await asyncio.wait(ending, timeout=1.0)  # they refer to their calls
 
     @relayed_warnings()
     def run(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
@@ -43,8 +92,9 @@ class _LoopThread:
             work: makes the coroutine; called on the loop.
 
         Raises:
-            FailedPreconditionError: the interpreter is about to exit, so the loop has ended.
+            FailedPreconditionError: the interpreter is about to exit, so the loop has ended, or a fork broke gRPC.
         """
+        forks.require_grpc()
         loop = self._running()
         future: concurrent.futures.Future[_T] = concurrent.futures.Future()
         tasks: list[asyncio.Task[_T]] = []
@@ -93,6 +143,7 @@ class _LoopThread:
 
     async def _serve(self, started: threading.Event) -> None:
         self._loop = asyncio.get_running_loop()
+        self._serving = asyncio.current_task()
         started.set()
         await self._stop.wait()
 
@@ -112,9 +163,16 @@ def _copy_outcome(task: asyncio.Task[_T], future: concurrent.futures.Future[_T])
 
 
 _thread = _LoopThread()
+if sys.platform != "win32":  # `before` runs ahead of that of `forks`, which was registered earlier
+    os.register_at_fork(before=_thread.before_fork, after_in_parent=_thread.after_fork, after_in_child=_thread.in_child)
 
 
 def _iterate(source: AsyncGenerator[_T]) -> Iterator[_T]:
+    _thread.iterators.add(source)
+    return _steps(source)
+
+
+def _steps(source: AsyncGenerator[_T]) -> Iterator[_T]:
     try:
         while True:
             try:
@@ -161,10 +219,11 @@ def _blocking(method: Callable[..., Any]) -> Callable[..., Any]:
         return await made if isinstance(made, Coroutine) else made
 
     def call(self: Client, /, *args: Any, **kwargs: Any) -> Any:
-        result = _thread.run(lambda: begin(self._client, args, kwargs))
-        if isinstance(result, AsyncVideoAnalysis):
-            return VideoAnalysis(result)
-        return _iterate(result) if isinstance(result, AsyncGenerator) else result
+        with _thread.calling():
+            result = _thread.run(partial(begin, self._client, args, kwargs))
+            if isinstance(result, AsyncVideoAnalysis):
+                return VideoAnalysis(result)
+            return _iterate(result) if isinstance(result, AsyncGenerator) else result
 
     signature = inspect.signature(method)
     returned = str(signature.return_annotation).replace("AsyncGenerator", "Iterator").replace("Async", "")
@@ -205,15 +264,35 @@ class Client:
         retry_timeout: float = 30.0,
         pool: str = "",
     ) -> None:
-        async def connect() -> AsyncClient:
-            return AsyncClient(address, credentials=credentials, retry_timeout=retry_timeout, pool=pool)
+        self._address = address or os.environ.get(ADDRESS_VARIABLE) or DEFAULT_ADDRESS
+        credentials = credentials or Credentials.from_environment()
+        self._options: dict[str, Any] = {"credentials": credentials, "retry_timeout": retry_timeout, "pool": pool}
+        self._connected: AsyncClient | None = None
+        self._is_closed = False
+        with _thread.calling():
+            _thread.run(self._connect)
+            _thread.clients.add(self)
 
-        self._client = _thread.run(connect)  # on the loop, to which the channel belongs
+    @property
+    def _client(self) -> AsyncClient:
+        return self._connected or _thread.run(self._connect)
+
+    async def _connect(self) -> AsyncClient:
+        """Open the channel on the loop, to which it belongs."""
+        client = self._connected = self._connected or AsyncClient(self._address, **self._options)
+        if self._is_closed:
+            await client.close()
+        return client
+
+    async def _disconnect(self) -> None:
+        client, self._connected = self._connected, None
+        if client is not None:
+            await client.close()
 
     @property
     def address(self) -> str:
         """The server as `host:port`."""
-        return self._client.address
+        return self._address
 
     def __enter__(self) -> Self:
         return self
@@ -223,7 +302,13 @@ class Client:
     ) -> None:
         self.close()
 
-    close = _blocking(AsyncClient.close)
+    def close(self) -> None:
+        """End all calls and close the connection."""
+        self._is_closed = True
+        if not forks.is_broken:
+            with _thread.calling():
+                _thread.run(self._disconnect)
+
     wait_ready = _blocking(AsyncClient.wait_ready)
 
     classify = _blocking(AsyncClient.classify)
@@ -295,12 +380,38 @@ def pool_of(client: Client) -> str:
 
 def result_batches(client: Client, name: str, *, follow: bool) -> Iterator[list[vision_pb2.Result]]:
     """Return the messages behind `Client.read_results` in batches, which saves two thread switches per result."""
-    return _iterate(client._client._read_batches(name, follow=follow))
+    with _thread.calling():
+        return _iterate(client._client._read_batches(name, follow=follow))
 
 
 def video_frames(client: Client, name: str, *, follow: bool) -> Iterator[FrameResults]:
     """Return the frames of `Client.read_video_results`, for callers that report an incomplete job themselves."""
-    return _iterate(client._client._read_frames(name, follow=follow))
+    with _thread.calling():
+        return _iterate(client._client._read_frames(name, follow=follow))
+
+
+def end_outputs(client: Client, timeout: float) -> list[str]:
+    """Cancel the jobs whose outputs are open. Return the URIs of those that are still open after `timeout` seconds."""
+
+    async def end() -> list[str]:
+        uris: dict[str, str] = {}
+        with suppress(TimeoutError, ZoofleetError):
+            # Without retries, so that a cluster which has died causes no wait.
+            options = client._options | {"retry_timeout": 0}
+            async with asyncio.timeout(timeout), AsyncClient(client.address, **options) as own:
+                uris = {
+                    job.name: job.output.uri async for job in own.list_jobs() if job.output and not job.output.end_time
+                }
+                for name in uris:
+                    await own.cancel_job(name)
+                for name in list(uris):
+                    while (output := (await own.get_job(name)).output) and not output.end_time:  # noqa: ASYNC110
+                        await asyncio.sleep(0.05)
+                    del uris[name]
+        return list(uris.values())
+
+    with _thread.calling():
+        return _thread.run(end)
 
 
 class VideoAnalysis:

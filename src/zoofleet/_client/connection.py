@@ -11,7 +11,9 @@ from typing import Any, Final, Protocol, Self, TypeVar
 
 import grpc
 
+from zoofleet._client.forks import Unusable, forks
 from zoofleet._client.retry import Backoff
+from zoofleet._values.arguments import optional, require
 from zoofleet._wire.address import ADDRESS_VARIABLE, DEFAULT_ADDRESS
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.channels import CHANNEL_OPTIONS
@@ -76,6 +78,10 @@ class Connection:
     """
 
     def __init__(self, address: str | None, credentials: Credentials | None, retry_timeout: float, pool: str) -> None:
+        forks.require_grpc()
+        optional(str, address=address, pool=pool)
+        optional(Credentials, credentials=credentials)
+        require("retry_timeout", retry_timeout, float)
         self.address = address or os.environ.get(ADDRESS_VARIABLE) or DEFAULT_ADDRESS
         self._retry_timeout = retry_timeout
         self._pool = pool
@@ -83,13 +89,22 @@ class Connection:
         self._is_encrypted = credentials.encrypts
         service_config = ("grpc.service_config", _service_config(retries=retry_timeout > 0))
         self._channel = credentials.channel(self.address, (*CHANNEL_OPTIONS, service_config), pool_metadata(pool))
+        forks.connections.add(self)
+
+    def _disown(self) -> object:
+        """Make every call raise in a forked child, and return the parent's channel and all that uses it."""
+        held = {name: each for name, each in vars(self).items() if not isinstance(each, str | int | float)}
+        vars(self).update(dict.fromkeys(held, Unusable()))
+        return held
 
     def _end_idle_streams(self) -> None:
         """End the streams that are kept open for further calls. They keep the weights that they began with."""
 
     async def close(self) -> None:
         """End all calls and close the connection."""
-        await self._channel.close()
+        if not forks.is_broken:
+            self._end_idle_streams()
+            await self._channel.close()
 
     async def __aenter__(self) -> Self:
         return self

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 from typing import Final, TypeAlias, TypeVar
+from uuid import UUID
 
 import numpy as np
 import numpy.typing as npt
@@ -22,6 +24,7 @@ from zoofleet._media.image.pixels import from_array
 from zoofleet._media.sources import read_error
 from zoofleet._outputs.updates.identity import needs_by_source
 from zoofleet._portable import slashed
+from zoofleet._values.arguments import assign, location, locations, require, several
 from zoofleet._values.columns import Column
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, PART_BYTES
@@ -32,6 +35,9 @@ from zoofleet.v1 import jobs_pb2, vision_pb2
 __all__ = ["Item", "ItemSource", "Manifest", "MediaSource", "Uri"]
 
 _Path = TypeVar("_Path", str, Path)
+_Media = TypeVar("_Media")
+
+_URL: Final = re.compile(r"[a-zA-Z][a-zA-Z0-9+.-]+://")
 
 _MAX_MEDIA_BYTES: Final = 1 << 30
 """A protobuf message holds 2 GiB at most; servers accept far less."""
@@ -42,10 +48,18 @@ class Uri:
     """Media that the worker reads by itself. The URI must be under one of the worker's allowed prefixes.
 
     Attributes:
-        uri: the URI, such as `https://example.org/cat.jpg`.
+        uri: the URI, such as `https://example.org/cat.jpg`. A path becomes a `file:` URI.
     """
 
     uri: str
+
+    def __post_init__(self) -> None:
+        assign(self, uri=location("uri", self.uri, patterns=False))
+
+
+def url_as_uri(media: _Media) -> _Media | Uri:
+    """Return a `Uri` for a string that is a URL, and other media as they are."""
+    return Uri(media) if isinstance(media, str) and _URL.match(media) else media
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +69,9 @@ class Manifest:
     Attributes:
         uri: the URI of the file, or of a folder or pattern of items, such as `s3://bucket/list.jsonl`, or of a single
             video. Tar shards and Parquet files with embedded images are manifests too, as are folders and patterns of
-            them. It must be under one of the scheduler's allowed prefixes.
-        result_folders: the URIs of up to 16 folders that you write results to. A folder or pattern skips their files,
-            as it does those of the job's `Output`.
+            them. It must be under one of the scheduler's allowed prefixes. A path becomes a `file:` URI.
+        result_folders: the URIs of up to 16 folders that you write results to. A folder or pattern skips their
+            files. Zoofleet's own outputs are skipped without this.
         columns: up to 64 pass-through columns, each `NAME` or `NAME:TYPE`, which results have in `Result.columns`. For
             tar shards, the suffixes of members, such as `cls`. docs/manifests.md lists the types.
         image_column: the column with the images or their URIs. Empty to detect it.
@@ -70,11 +84,17 @@ class Manifest:
     image_column: str = ""
     member_suffix: str = ""
 
+    def __post_init__(self) -> None:
+        assign(self, uri=location("uri", self.uri))
+        assign(self, result_folders=locations("result_folders", self.result_folders, patterns=False))
+        columns = several("columns", self.columns, str)
+        assign(self, columns=self.columns if isinstance(self.columns, list) else columns)
+        require("image_column", self.image_column, str)
+        require("member_suffix", self.member_suffix, str)
+
 
 def add_manifest_options(job: jobs_pb2.Job, manifest: Manifest) -> None:
-    """Set a job's options for reading the manifest, or raise InvalidArgumentError if `columns` is one string."""
-    if isinstance(manifest.columns, str):
-        raise InvalidArgumentError(f"columns is a single name, {manifest.columns!r}; accepted: a list")
+    """Set a job's options for reading the manifest."""
     job.columns.extend(Column.parse(each).to_proto() for each in manifest.columns)
     job.image_column, job.member_suffix = manifest.image_column, manifest.member_suffix
 
@@ -91,7 +111,7 @@ class PendingManifest(Manifest):
 
 
 MediaSource: TypeAlias = str | os.PathLike[str] | bytes | Image.Image | npt.NDArray[np.uint8] | Uri
-"""One image or clip: the path of a file, its encoded bytes, or a `Uri`. An image may also be a PIL image or a uint8
+"""One image or clip: a path, encoded bytes, a URL or a `Uri`. An image may also be a PIL image or a uint8
 array, (H, W, 3) RGB, (H, W, 4) RGBA or (H, W) grayscale. The EXIF orientation of a PIL image is applied."""
 
 
@@ -102,7 +122,7 @@ class Item:
     Attributes:
         media: one image or clip, or a pair of images for optical flow.
         item_id: the item's name in its results: at most 256 bytes in UTF-8, unique in the stream or job. Empty for the
-            item's position, counted from 0.
+            item's position, counted from 0. An integer, a path or a UUID becomes its text.
         deadline: the time after which the item does not run, with a time zone; its result is then a
             `DeadlineExceededError`. None for never.
     """
@@ -110,6 +130,12 @@ class Item:
     media: MediaSource | tuple[MediaSource, MediaSource]
     item_id: str = ""
     deadline: datetime | None = None
+
+    def __post_init__(self) -> None:
+        given: object = self.item_id
+        if not isinstance(given, str):
+            require("item_id", given, str, int, Path, UUID)
+            assign(self, item_id=str(given))
 
 
 ItemSource: TypeAlias = MediaSource | tuple[MediaSource, MediaSource] | Item
@@ -135,7 +161,7 @@ def item_to_proto(source: ItemSource, position: int) -> vision_pb2.Item:
     proto = vision_pb2.Item(item_id=item_id_of(source, position))
     if isinstance(source, Item) and source.deadline is not None:
         proto.deadline.CopyFrom(deadline_to_proto(source.deadline))
-    for one in media if isinstance(media, tuple) else (media,):
+    for one in map(url_as_uri, media if isinstance(media, tuple) else (media,)):
         if isinstance(one, Uri):
             proto.media.add(uri=one.uri)
         else:
@@ -212,6 +238,8 @@ class ItemReader:
     ) -> None:
         if isinstance(sources, str | bytes | os.PathLike | Image.Image | np.ndarray | Item):
             raise InvalidArgumentError(f"a single {type(sources).__name__}; accepted: an iterable of items")
+        if not any(hasattr(sources, name) for name in ("__iter__", "__aiter__", "__getitem__")):
+            raise InvalidArgumentError(f"items of type {type(sources).__name__}; accepted: an iterable of items")
         self.ready: deque[tuple[str, vision_pb2.Item | ZoofleetError]] = deque()
         """Items that are read and not taken yet: the id, and the message or the error that says why there is none."""
         self._source = aiter(sources) if isinstance(sources, AsyncIterable) else iter(sources)

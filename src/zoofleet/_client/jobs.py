@@ -17,14 +17,25 @@ from zoofleet._catalog import is_pinned
 from zoofleet._client.connection import Connection, responses, taken
 from zoofleet._client.folders import folder_items
 from zoofleet._client.incomplete import warn_incomplete
-from zoofleet._client.items import ItemReader, ItemSource, Manifest, PendingManifest, add_manifest_options, taken_from
+from zoofleet._client.items import (
+    ItemReader,
+    ItemSource,
+    Manifest,
+    PendingManifest,
+    Uri,
+    add_manifest_options,
+    taken_from,
+    url_as_uri,
+)
 from zoofleet._client.resumption import OtherItemsError, Resumption
 from zoofleet._client.retry import Backoff
 from zoofleet._client.skip_done import Skipper, read_done, split_outputs
 from zoofleet._client.video_segments import SegmentItems, Videos, video_tasks
+from zoofleet._media.discovery import FileKind, kind_of
 from zoofleet._portable import check_cluster_uri
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._tracking.periods import Calendar, RecordingCounts, interval_of
+from zoofleet._values.arguments import optional, several
 from zoofleet._values.count_history import CountHistory
 from zoofleet._values.recordings import check_recording
 from zoofleet._values.resources import Job, JobState, Output, UploadLimits
@@ -32,7 +43,7 @@ from zoofleet._values.results import Result
 from zoofleet._values.segment_items import CUTTING_LEVEL, mark_sampling
 from zoofleet._values.tasks import Task
 from zoofleet._values.verdict import why_incomplete
-from zoofleet._values.video import FrameResults, VideoTask
+from zoofleet._values.video import FrameResults, Tasks, VideoTask, tasks_of
 from zoofleet._wire import time_zones
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.deadlines import deadline_to_proto
@@ -72,7 +83,7 @@ class JobsCalls(Connection):
     async def create_job(
         self,
         items: Iterable[ItemSource] | AsyncIterable[ItemSource] | str | os.PathLike[str] | Manifest | Videos,
-        tasks: Iterable[Task | VideoTask],
+        tasks: Tasks,
         *,
         tenant: str = "",
         priority: int = 0,
@@ -81,9 +92,9 @@ class JobsCalls(Connection):
         max_error_share: float | None = None,
         max_item_retries: int | None = None,
         request_id: str | None = None,
-        output: Output | None = None,
+        output: Output | str | os.PathLike[str] | None = None,
         pool: str | None = None,
-        skip_done: Sequence[str | os.PathLike[str]] = (),
+        skip_done: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] = (),
     ) -> Job:
         """Queue a job. Once this returns, all of the job is stored, and the client is no longer needed.
 
@@ -99,7 +110,7 @@ class JobsCalls(Connection):
                 result. Or `Videos`, whose results `read_video_results` gives frame by frame. Or the path of a folder:
                 its images, including those in subfolders, are uploaded with their paths as ids, as by `zoofleet
                 submit`. `ClassifyClip` takes its videos, and `EstimateFlow` consecutive images. Other files, except
-                hidden ones and sidecars, cause a warning.
+                hidden ones and sidecars, cause a warning. A single URL is an image, or else a manifest.
             tasks: 1 to 8 tasks; each runs on every item. For `Videos`, a `VideoTask` says which frames it takes.
             tenant: the name that quotas and fairness count the job under, 1 to 63 of a-z, 0-9 and '-'. Empty for
                 `default`.
@@ -138,7 +149,13 @@ class JobsCalls(Connection):
             ResourceExhaustedError: a quota or the queue is full.
             UnavailableError: the server cannot be reached.
         """
-        tasks = list(tasks)
+        tasks, skip_done = tasks_of(tasks), several("skip_done", skip_done, str, os.PathLike)
+        output = Output(os.fspath(output)) if isinstance(output, str | os.PathLike) else output
+        optional(Output, output=output)
+        optional(str, tenant=tenant, request_id=request_id, pool=pool)
+        optional(int, priority=priority, max_item_retries=max_item_retries)
+        optional(float, ttl=ttl, max_error_share=max_error_share)
+        items = _behind(url) if isinstance(url := url_as_uri(items), Uri) else items
         if isinstance(items, str | os.PathLike):
             outputs = [*skip_done, *([output.uri] if output else [])]
             items = await asyncio.to_thread(folder_items, os.fspath(items), tasks, outputs)
@@ -331,7 +348,7 @@ class JobsCalls(Connection):
             JobNotFoundError: there is no such job, or it has expired.
             UnavailableError: the server cannot be reached.
         """
-        return Job.from_proto(await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=name)))
+        return Job.from_proto(await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=_checked(name))))
 
     async def list_jobs(self, *, tenant: str = "") -> AsyncGenerator[Job]:
         """Yield all jobs, the newest first.
@@ -360,7 +377,7 @@ class JobsCalls(Connection):
             JobNotFoundError: there is no such job, or it has expired.
             UnavailableError: the server cannot be reached.
         """
-        return Job.from_proto(await self._call(self._jobs.CancelJob, jobs_pb2.CancelJobRequest(name=name)))
+        return Job.from_proto(await self._call(self._jobs.CancelJob, jobs_pb2.CancelJobRequest(name=_checked(name))))
 
     async def pause_job(self, name: str) -> Job:
         """Start no further items of a job until `resume_job`. Those that run are finished. A paused job stays as it is.
@@ -376,7 +393,7 @@ class JobsCalls(Connection):
             FailedPreconditionError: the job has finished.
             UnavailableError: the server cannot be reached.
         """
-        return Job.from_proto(await self._call(self._jobs.PauseJob, jobs_pb2.PauseJobRequest(name=name)))
+        return Job.from_proto(await self._call(self._jobs.PauseJob, jobs_pb2.PauseJobRequest(name=_checked(name))))
 
     async def resume_job(self, name: str) -> Job:
         """Resume a paused job. One that is not paused stays as it is.
@@ -392,7 +409,7 @@ class JobsCalls(Connection):
             FailedPreconditionError: the job has finished.
             UnavailableError: the server cannot be reached.
         """
-        return Job.from_proto(await self._call(self._jobs.ResumeJob, jobs_pb2.ResumeJobRequest(name=name)))
+        return Job.from_proto(await self._call(self._jobs.ResumeJob, jobs_pb2.ResumeJobRequest(name=_checked(name))))
 
     async def update_job(
         self,
@@ -424,10 +441,10 @@ class JobsCalls(Connection):
         if not paths:
             raise InvalidArgumentError(f"nothing to change in {name}; accepted: {', '.join(given)}")
         try:
-            job = jobs_pb2.Job(name=name, priority=priority or 0)
+            job = jobs_pb2.Job(name=_checked(name), priority=priority or 0)
             if ttl is not None:
                 job.ttl.FromTimedelta(timedelta(seconds=ttl))
-        except (ValueError, OverflowError) as error:
+        except (TypeError, ValueError, OverflowError) as error:
             raise InvalidArgumentError(f"priority {priority}, ttl {ttl}: {error}") from None
         if deadline is not None and deadline != "never":
             job.deadline.CopyFrom(deadline_to_proto(deadline))
@@ -446,7 +463,7 @@ class JobsCalls(Connection):
                 `wait_output` waits for that.
             UnavailableError: the server cannot be reached.
         """
-        await self._call(self._jobs.DeleteJob, jobs_pb2.DeleteJobRequest(name=name))
+        await self._call(self._jobs.DeleteJob, jobs_pb2.DeleteJobRequest(name=_checked(name)))
 
     async def watch_job(self, name: str) -> AsyncGenerator[Job]:
         """Yield a job now and at each change, until it has finished. A restart of the scheduler does not end this.
@@ -461,7 +478,7 @@ class JobsCalls(Connection):
         backoff = Backoff(self._retry_timeout)
         while True:
             try:
-                async for response in responses(self._jobs.WatchJob(jobs_pb2.WatchJobRequest(name=name))):
+                async for response in responses(self._jobs.WatchJob(jobs_pb2.WatchJobRequest(name=_checked(name)))):
                     backoff.progress()
                     job = Job.from_proto(response.job)
                     yield job
@@ -489,6 +506,7 @@ class JobsCalls(Connection):
         return job
 
     async def _wait_job(self, name: str, timeout: float | None = None) -> Job:
+        optional(float, timeout=timeout)
         try:
             async with asyncio.timeout(timeout), aclosing(self.watch_job(name)) as states:
                 async for job in states:
@@ -516,6 +534,7 @@ class JobsCalls(Connection):
             JobNotFoundError: there is no such job, it has expired, or it was deleted in the meantime.
             UnavailableError: the server cannot be reached.
         """
+        optional(float, timeout=timeout)
         try:
             async with asyncio.timeout(timeout):
                 job = await self._wait_job(name)
@@ -570,7 +589,7 @@ class JobsCalls(Connection):
                 yield frame
 
     async def _read_frames(self, name: str, *, follow: bool) -> AsyncGenerator[FrameResults]:
-        job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=name))
+        job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=_checked(name)))
         if not any(task.HasField("video") for task in job.tasks):
             raise FailedPreconditionError(f"{name} has no videos; read_results returns its results")
         ordered = FramesInOrder(job.tasks)
@@ -600,7 +619,7 @@ class JobsCalls(Connection):
             FailedPreconditionError: the job has no line or zone, or a video has no clock time.
         """
         calendar = Calendar(interval_of(per), time_zones.time_zone(time_zone))
-        job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=name))
+        job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=_checked(name)))
         counts = RecordingCounts(job.tasks, calendar)
         async with aclosing(self.read_video_results(name)) as frames:
             async for frame in frames:
@@ -633,7 +652,9 @@ class JobsCalls(Connection):
         backoff = Backoff(self._retry_timeout)
         cursor = ""
         while True:
-            request = jobs_pb2.ReadResultsRequest(name=name, cursor=cursor, follow=follow, accepts_batches=True)
+            request = jobs_pb2.ReadResultsRequest(
+                name=_checked(name), cursor=cursor, follow=follow, accepts_batches=True
+            )
             joiner = Joiner(vision_pb2.Result, MAX_RESULT_BYTES)
             try:
                 async for response in responses(self._jobs.ReadResults(request)):
@@ -644,6 +665,19 @@ class JobsCalls(Connection):
                 return
             except UnavailableError as error:
                 await backoff.pause(error)
+
+
+def _checked(name: object) -> str:
+    if not isinstance(name, str):
+        raise InvalidArgumentError(
+            f"the job's name is of type {type(name).__name__}; accepted: a string, as in job.name"
+        )
+    return name
+
+
+def _behind(url: Uri) -> list[Uri] | Manifest:
+    """Return the items of a job that is given one URL."""
+    return [url] if kind_of(url.uri.partition("?")[0]) is FileKind.IMAGE else Manifest(url.uri)
 
 
 def _plain(tasks: Iterable[Task | VideoTask]) -> list[vision_pb2.Task]:

@@ -13,6 +13,7 @@ from zoofleet._outputs.delta.log_copy import Lister, Opener
 from zoofleet._outputs.updates.earlier_outputs import folder_of_file
 from zoofleet._portable import path_of, slashed
 from zoofleet._tracking.periods import Calendar, interval_of
+from zoofleet._values.arguments import require
 from zoofleet._values.count_history import CountHistory
 from zoofleet._wire import time_zones
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
@@ -116,6 +117,7 @@ def with_reader(
         raise FailedPreconditionError("reading an output requires pyarrow: run pip install '.[parquet]' in a clone")
     from zoofleet._outputs.output_tables import OutputReader
 
+    require("uri", uri, str, os.PathLike)
     location = path_of(os.fspath(uri))
     if location.lower().endswith(".csv") and (beside := folder_of_file(Path(location).expanduser())).is_dir():
         location = str(beside)  # a CSV has only some of the columns

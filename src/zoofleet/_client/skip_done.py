@@ -61,8 +61,6 @@ def split_outputs(
     Raises:
         NotFoundError: a glob that the client reads matches no output.
     """
-    if isinstance(outputs, str | os.PathLike):
-        raise InvalidArgumentError(f"skip_done is a single path, {os.fspath(outputs)!r}; accepted: a list")
     uris = [each for each in outputs if isinstance(each, str) and "://" in each]
     texts = [os.path.expanduser(each) for each in outputs if each not in uris]  # noqa: PTH111
     if on_scheduler:

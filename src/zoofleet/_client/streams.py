@@ -16,7 +16,7 @@ from zoofleet._values.event_pictures import EventPicture, StreamPictures
 from zoofleet._values.stream_records import StreamRecord
 from zoofleet._values.streams import Stream, StreamOutput, Webhook
 from zoofleet._values.tasks import Task
-from zoofleet._values.video import VideoTask
+from zoofleet._values.video import VideoTask, tasks_of
 from zoofleet._wire import time_zones
 from zoofleet._wire.levels import field_for, needs_level
 from zoofleet._wire.names import check_stream_id, stream_name
@@ -150,7 +150,7 @@ class StreamsCalls(Connection):
             stream = streams_pb2.Stream(name=full_name, tenant=tenant, source=uri, secret=secret)
             stream.tls_fingerprint = tls_fingerprint
             stream.pool = pool or self._pool
-            for given in [tasks] if isinstance(tasks, Task | VideoTask) else tasks:
+            for given in tasks_of(tasks):
                 task = given if isinstance(given, VideoTask) else VideoTask(given)
                 stream.tasks.append(task.task.to_proto())
                 stream.tasks[-1].video.CopyFrom(task.to_proto())

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from zoofleet._catalog import ModelName
-from zoofleet._client.items import item_ids
+from zoofleet._client.items import Uri, item_ids, url_as_uri
 from zoofleet._client.skip_done import Skipper
 from zoofleet._media.sources import read_error
 from zoofleet._outputs.updates.identity import needs_by_source
+from zoofleet._values.arguments import assign, require, several
 from zoofleet._values.recordings import (
     NO_FRAME_IN_RANGE,
     check_clock,
@@ -63,6 +64,13 @@ class Videos:
     warnings: list[str] = field(default_factory=list, init=False, compare=False)
 
     def __post_init__(self) -> None:
+        paths = several("paths", self.paths, str, os.PathLike)
+        if any(isinstance(url_as_uri(path), Uri) for path in paths):
+            raise InvalidArgumentError(
+                "Videos takes paths of local files; for a URL, use Manifest(url) and a VideoTask"
+            )
+        assign(self, paths=self.paths if isinstance(self.paths, list) else paths)
+        require("segment_frames", self.segment_frames, int)
         if self.segment_frames < 1:
             raise InvalidArgumentError(f"segment_frames is {self.segment_frames}; accepted: 1 or more")
 
@@ -108,8 +116,6 @@ class SegmentItems:
             raise FailedPreconditionError(
                 "splitting videos requires PyAV: run pip install '.[video]' in a clone of Zoofleet"
             ) from None
-        if isinstance(videos.paths, str | os.PathLike):
-            raise InvalidArgumentError(f"a single path {os.fspath(videos.paths)!r}; accepted: a list of paths")
         self._files = item_ids((Path(path) for path in videos.paths), room=SEGMENT_ID_BYTES)
         self._recording, self._stream = tasks[0].video.recording, stream_of(task.video for task in tasks)
         names = sorted(self._files, key=lambda name: order_of(name, self._recording.layout))

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from zoofleet._catalog import all_builders
 from zoofleet._client.connection import Connection
-from zoofleet._client.items import Item, ItemSource, MediaSource, read_item
+from zoofleet._client.items import Item, ItemSource, MediaSource, Uri, read_item, url_as_uri
 from zoofleet._client.single_calls import SingleCalls
 from zoofleet._client.video_analysis import AsyncVideoAnalysis, VideoSource
 from zoofleet._client.vision_stream import VisionStream
+from zoofleet._values.arguments import optional, refusal, require
 from zoofleet._values.results import Classification, Detections, Float32, Flow, Outcome, Result, Segmentation, Tensors
 from zoofleet._values.tasks import (
     Classify,
@@ -24,8 +26,9 @@ from zoofleet._values.tasks import (
     Precision,
     Segment,
     Task,
+    task_of,
 )
-from zoofleet._values.video import VideoTask
+from zoofleet._values.video import Tasks, VideoTask, tasks_of
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.tracing import called
 from zoofleet.errors import DataLossError, DeadlineExceededError, InvalidArgumentError, ZoofleetError
@@ -48,11 +51,6 @@ class VisionCalls(Connection):
 
     def _end_idle_streams(self) -> None:
         self._single_calls.close()
-
-    async def close(self) -> None:
-        """End all calls and close the connection."""
-        self._single_calls.close()
-        await super().close()
 
     async def classify(
         self,
@@ -117,6 +115,7 @@ class VisionCalls(Connection):
             UnimplementedError: the worker is too old to return embeddings.
             ZoofleetError: as for `classify` and `classify_clip`.
         """
+        require("model", model, str)
         info = all_builders().get(model.partition("@")[0])
         if info is not None and info.task not in (
             *TaskKind.CLASSIFY.catalog_tasks,
@@ -317,6 +316,7 @@ class VisionCalls(Connection):
         return await self._one(Infer(model, precision=precision), image, Tensors, timeout)
 
     async def _one(self, task: Task, source: ItemSource, outcome: type[_O], timeout: float | None) -> _O:
+        optional(float, timeout=timeout)
         try:
             async with asyncio.timeout(timeout):
                 result = await self._call_once(task, source)
@@ -336,7 +336,9 @@ class VisionCalls(Connection):
         with called(kind.path[1:], task.model) as metadata:
             return await self._single_calls.run(kind, task.to_proto(), item, metadata)
 
-    def stream(self, task: Task, items: Iterable[ItemSource] | AsyncIterable[ItemSource]) -> AsyncGenerator[Result]:
+    def stream(
+        self, task: Task | str, items: Iterable[ItemSource] | AsyncIterable[ItemSource]
+    ) -> AsyncGenerator[Result]:
         """Run a task over many items, and yield the results as they become ready.
 
         Items are read while results come back, never more than 64 ahead of them. An item that fails has its error in
@@ -354,13 +356,14 @@ class VisionCalls(Connection):
         Raises:
             InvalidArgumentError: `task` is a plain `Task`, whose method is not known.
         """
+        task = task_of(task)
         kind = _kind_of(task)
         return VisionStream(getattr(self._vision, kind.method), kind, task, items, self._retry_timeout).results()
 
     def analyze_video(
         self,
         video: VideoSource,
-        tasks: Iterable[Task | VideoTask],
+        tasks: Tasks,
         *,
         frame_step: int = 1,
         max_frames: int = 0,
@@ -395,8 +398,11 @@ class VisionCalls(Connection):
         Raises:
             InvalidArgumentError: a number is negative or too large for its field.
         """
+        wanted, video = tasks_of(tasks), url_as_uri(video)
+        if not isinstance(video, str | os.PathLike | bytes | Uri) and not hasattr(video, "read"):
+            raise refusal("video", video, "a path, a URL, bytes or a binary file")
         try:
-            given = [task if isinstance(task, VideoTask) else VideoTask(task, frame_step=frame_step) for task in tasks]
+            given = [task if isinstance(task, VideoTask) else VideoTask(task, frame_step=frame_step) for task in wanted]
             header = vision_pb2.VideoHeader(
                 tasks=[each.task.to_proto() for each in given], frame_step=frame_step, max_frames=max_frames
             )
@@ -405,7 +411,7 @@ class VisionCalls(Connection):
                 header.task_options.extend(each.to_proto() for each in given)
             if live:
                 header.live.max_delay.FromNanoseconds(round(max_delay * 1e9))
-        except ValueError as error:
+        except (TypeError, ValueError) as error:
             raise InvalidArgumentError(
                 f"frame_step {frame_step}, max_frames {max_frames}, max_delay {max_delay}: {error}"
             ) from None

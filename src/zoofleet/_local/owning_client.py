@@ -6,9 +6,11 @@ import atexit
 import functools
 import os
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
+from contextlib import ExitStack
+from typing import Final, ParamSpec, TypeVar
 
-from zoofleet._client.client import Client
+from zoofleet._client.client import Client, end_outputs
+from zoofleet._client.incomplete import warn_incomplete
 from zoofleet._local.temporary import TemporaryCluster
 from zoofleet._wire.credentials import Credentials
 
@@ -16,6 +18,15 @@ __all__ = ["local_cluster"]
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+
+_SAVE_SECONDS: Final = 20.0
+
+_open: Final[list[OwningClient]] = []
+
+
+def latest_local_cluster() -> OwningClient | None:
+    """Return the client of the newest `local_cluster()` that has not been closed."""
+    return _open[-1] if _open else None
 
 
 def local_cluster() -> OwningClient:
@@ -25,7 +36,8 @@ def local_cluster() -> OwningClient:
     notebook cell may use the client. For an `AsyncClient` or another process, use the client's `address`.
 
     The cluster has a worker for each GPU, or one for the CPU, and reads the environment variables of `zoofleet up`. It
-    shares the added models and caches of `zoofleet up`, but none of its jobs or cameras. Its own jobs end with it.
+    shares the added models and caches of `zoofleet up`, but none of its jobs or cameras. Its own jobs end with it:
+    closing cancels those with an `Output`, and waits up to 20 seconds for their finished results to be written.
 
     Raises:
         FailedPreconditionError: this is not Linux, the `up` extra is not installed, or the data directory is unusable.
@@ -46,17 +58,20 @@ class OwningClient(Client):
         super().__init__(cluster.wait_ready(), credentials=Credentials())
         self._cluster = cluster
         self._owner = os.getpid()
+        _open.append(self)
         atexit.register(self.close)
 
     def close(self) -> None:
-        """Close the connection and stop the cluster. In a forked child, do nothing."""
-        if os.getpid() != self._owner:
+        """Save finished results to their outputs, and stop the cluster. In a forked child, do nothing."""
+        if os.getpid() != self._owner or self not in _open:
             return
         atexit.unregister(self.close)
-        try:
-            super().close()
-        finally:
-            self._cluster.close()
+        _open.remove(self)
+        with ExitStack() as stack:
+            stack.callback(self._cluster.close)
+            stack.callback(super().close)
+            for uri in end_outputs(self, _SAVE_SECONDS):
+                warn_incomplete(f"the local cluster was closed before all finished results were written to {uri}")
 
     def __call__(self, function: Callable[_P, _T]) -> Callable[_P, _T]:
         """Decorate a function so that each call has a cluster of its own, instead of this one."""

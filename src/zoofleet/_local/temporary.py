@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from zoofleet import _launcher
+from zoofleet._client.forks import forks
 from zoofleet._local import child
 from zoofleet._portable import require_linux
 from zoofleet.errors import FailedPreconditionError, UnavailableError
@@ -80,6 +81,7 @@ class TemporaryCluster:
 
     def __init__(self, continues: Callable[[str], bool] = lambda _: False) -> None:
         check_installed()
+        forks.require_grpc()
         from zoofleet._local.data_dir import default_data_dir
 
         self._shared = default_data_dir()

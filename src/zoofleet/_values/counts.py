@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal, TypeAlias, cast
 
+from zoofleet._values.arguments import assign, optional, require, several
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 
@@ -31,6 +32,9 @@ class Line:
     name: str
     start: _Point
     end: _Point
+
+    def __post_init__(self) -> None:
+        require("name", self.name, str)
 
     @classmethod
     def parse(cls, text: str) -> Line:
@@ -67,7 +71,8 @@ class Zone:
     points: Sequence[_Point]
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "points", tuple(self.points))
+        optional(str, name=self.name)
+        assign(self, points=several("points", self.points, object))
 
     @classmethod
     def parse(cls, text: str) -> Zone:
@@ -96,6 +101,7 @@ class Zone:
 
 def _parse(text: str) -> tuple[str, list[_Point]]:
     """Return the name and points of `NAME=X,Y,...`, without points if it is malformed."""
+    require("text", text, str)
     name, _, rest = text.rpartition("=")
     try:
         numbers = [float(number) for number in rest.replace(",", " ").split()]

@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from zoofleet._values.arguments import optional, require
 from zoofleet._values.layouts import CAMERA, EXAMPLE, check_layout
 from zoofleet._values.video_names import YEARS, has_scattered_time, named_time, zone_of
 from zoofleet._wire.sources import task_digest
@@ -61,6 +62,13 @@ class Recording:
     since: datetime | float | None = None
     until: datetime | float | None = None
     layout: str = ""
+
+    def __post_init__(self) -> None:
+        require("time_zone", self.time_zone, str)
+        optional(bool, joined=self.joined)
+        optional(datetime, start_time=self.start_time)
+        optional(datetime, float, since=self.since, until=self.until)
+        optional(str, layout=self.layout)
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.Recording) -> Recording:

@@ -13,6 +13,7 @@ from google.protobuf import struct_pb2, timestamp_pb2
 
 from zoofleet._compat import classes as deprecated
 from zoofleet._portable import check_cluster_uri
+from zoofleet._values.arguments import assign, choice, location, locations, optional, refusal
 from zoofleet._values.columns import Column
 from zoofleet._values.enums import member
 from zoofleet._values.tasks import Precision, Task
@@ -108,13 +109,20 @@ class OutputFormat(Enum):
     """A Delta Lake table with one row per item and model. Each job runs only what is new, changed or failed."""
 
 
+def output_format(given: object) -> OutputFormat:
+    """Return the format that is given as itself or by name, or raise InvalidArgumentError."""
+    if isinstance(given, str) and given.lower() == "csv":
+        raise refusal("format", given, "an OutputFormat; for CSV, use zoofleet.submit(..., out='results.csv')")
+    return choice("format", given, OutputFormat)
+
+
 @dataclass(frozen=True, slots=True)
 class Output:
     """Files of a job's results, which the scheduler writes.
 
     Attributes:
-        uri: the folder, under one of the scheduler's allowed prefixes. For a path, use `path.absolute().as_uri()`.
-        format: what the parts are.
+        uri: the folder, under one of the scheduler's allowed prefixes. A path becomes a `file:` URI.
+        format: what the parts are. A name such as `"parquet"` works too.
         part_count: number of parts that are written. Set by the server, as is what follows.
         written_count: number of results in those parts.
         end_time: when writing finished or was abandoned, UTC. None before.
@@ -143,6 +151,11 @@ class Output:
     prune: bool = field(default=False, kw_only=True)
     prune_scope: Sequence[str] = field(default=(), kw_only=True)
     prune_all: bool = field(default=False, kw_only=True)
+
+    def __post_init__(self) -> None:
+        assign(self, uri=location("uri", self.uri, patterns=False), format=output_format(self.format))
+        assign(self, prune_scope=locations("prune_scope", self.prune_scope))
+        optional(bool, prune=self.prune, prune_all=self.prune_all)
 
     @classmethod
     def from_proto(cls, proto: jobs_pb2.Output) -> Output:

@@ -7,10 +7,11 @@ from datetime import UTC, datetime, timedelta
 from enum import Enum
 
 from zoofleet._portable import check_cluster_uri
+from zoofleet._values.arguments import assign, location, optional
 from zoofleet._values.counts import Counts
 from zoofleet._values.enums import member
 from zoofleet._values.event_pictures import StreamPictures
-from zoofleet._values.resources import OutputFormat
+from zoofleet._values.resources import OutputFormat, output_format
 from zoofleet._values.stream_records import Outage
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import VideoTask
@@ -56,6 +57,10 @@ class StreamOutput:
     expired_count: int = 0
     error: ZoofleetError | None = None
 
+    def __post_init__(self) -> None:
+        assign(self, uri=location("uri", self.uri, patterns=False), format=output_format(self.format))
+        optional(timedelta, roll_interval=self.roll_interval)
+
     @classmethod
     def from_proto(cls, proto: streams_pb2.StreamOutput) -> StreamOutput:
         """Make one from the message of the same name."""
@@ -70,8 +75,8 @@ class StreamOutput:
 
     def to_proto(self) -> streams_pb2.StreamOutput:
         """Return the message with the settings."""
-        output_format = jobs_pb2.Output.Format.ValueType(self.format.value)
-        proto = streams_pb2.StreamOutput(uri=check_cluster_uri(self.uri), format=output_format)
+        number = jobs_pb2.Output.Format.ValueType(self.format.value)
+        proto = streams_pb2.StreamOutput(uri=check_cluster_uri(self.uri), format=number)
         if self.roll_interval is not None:
             proto.roll_interval.FromTimedelta(self.roll_interval)
         return proto

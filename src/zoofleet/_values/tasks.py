@@ -8,8 +8,9 @@ from enum import Enum
 from typing import ClassVar, Final
 
 from zoofleet._catalog import shown_name
+from zoofleet._values.arguments import assign, choice, refusal
 from zoofleet._values.enums import member
-from zoofleet._wire.kinds import TaskKind
+from zoofleet._wire.kinds import TaskKind, resolve
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 
@@ -75,6 +76,13 @@ class Task:
     model: str
     precision: Precision | None = field(default=None, kw_only=True)
     model_name: str = field(default="", kw_only=True, compare=False, repr=False)
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.model, str):
+            raise refusal("model", self.model, "a name such as 'resnet50'; add_model returns that of a file")
+        for name, enum in ENUMS.items():
+            if (value := getattr(self, name, None)) is not None:
+                assign(self, **{name: choice(name, value, enum)})
 
     @property
     def label(self) -> str:
@@ -202,6 +210,7 @@ class Detect(Task):
     nms_threshold: float | None = None
 
     def __post_init__(self) -> None:
+        Task.__post_init__(self)
         if isinstance(self.categories, Iterable):  # a tuple keeps the task hashable
             names = (self.categories,) if isinstance(self.categories, str) else tuple(self.categories)
             object.__setattr__(self, "categories", names)
@@ -267,3 +276,17 @@ def models_of(tasks: Sequence[Task]) -> list[str]:
     """Return the models of tasks, followed by their crop models."""
     crops = [task.crop_task for task in tasks if isinstance(task, Detect) and task.crop_task is not None]
     return [task.model for task in (*tasks, *crops)]
+
+
+def task_of(given: Task | str) -> Task:
+    """Return a task as it is, or the task with default options for a model's name.
+
+    Raises:
+        InvalidArgumentError: it is neither.
+        UnknownModelError, UnknownWeightsError: there is no such model or weight set.
+    """
+    if isinstance(given, str):
+        return TASK_CLASSES[resolve(vision_pb2.Task(model=given))[2]](given)
+    if not isinstance(given, Task):
+        raise refusal("task", given, "a task such as Classify('resnet50'), or a model's name")
+    return given

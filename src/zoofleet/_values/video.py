@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from fractions import Fraction
+from typing import TypeAlias
 
 from google.protobuf.duration_pb2 import Duration
 
+from zoofleet._values.arguments import assign, optional, require, several
 from zoofleet._values.counts import Line, Zone
 from zoofleet._values.recordings import Recording
 from zoofleet._values.results import Result
-from zoofleet._values.tasks import Task
+from zoofleet._values.tasks import Task, task_of
 from zoofleet._wire.status import from_status
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
@@ -44,7 +46,8 @@ class VideoTask:
             must have the same.
 
     Raises:
-        InvalidArgumentError: more than one of `frame_step`, `frames_per_second` and `key_frames` is given.
+        InvalidArgumentError: more than one of `frame_step`, `frames_per_second` and `key_frames` is given, or a value
+            has the wrong type.
     """
 
     task: Task = field(kw_only=False)
@@ -62,9 +65,20 @@ class VideoTask:
     recording: Recording | None = None
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "lines", tuple(self.lines))
-        object.__setattr__(self, "zones", tuple(self.zones))
-        object.__setattr__(self, "ignored_regions", tuple(self.ignored_regions))
+        assign(
+            self,
+            task=task_of(self.task),
+            lines=several("lines", self.lines, Line),
+            zones=several("zones", self.zones, Zone),
+            ignored_regions=several("ignored_regions", self.ignored_regions, Zone),
+        )
+        require("frame_step", self.frame_step, int)
+        require("key_frames", self.key_frames, bool)
+        require("motion_gating", self.motion_gating, bool)
+        optional(int, clip_stride=self.clip_stride, video_stream=self.video_stream)
+        optional(float, frames_per_second=self.frames_per_second)
+        optional(bool, track=self.track, center_anchor=self.center_anchor)
+        optional(Recording, recording=self.recording or None)
         if self.lines or self.zones:
             object.__setattr__(self, "track", True)
         if (self.frame_step != 1) + (self.frames_per_second is not None) + self.key_frames > 1:
@@ -113,6 +127,15 @@ class VideoTask:
         else:
             options.frame_step = self.frame_step
         return options
+
+
+Tasks: TypeAlias = Task | VideoTask | str | Iterable[Task | VideoTask | str]
+"""One or more tasks. A model's name stands for its task with default options."""
+
+
+def tasks_of(given: Tasks) -> list[Task | VideoTask]:
+    """Return a list of tasks, or raise as `task_of` does."""
+    return [each if isinstance(each, VideoTask) else task_of(each) for each in several("tasks", given, object)]
 
 
 @dataclass(frozen=True, slots=True)

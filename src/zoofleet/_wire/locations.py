@@ -18,13 +18,16 @@ def is_uri(text: str) -> bool:
     return _SCHEMES.match(text) is not None
 
 
-def to_uri(text: str) -> str:
+def to_uri(text: str, *, is_literal: bool = False) -> str:
     """Return the URI of what a user names by a path on this machine, or by a URI, which stays as it is.
 
     A folder's URI ends with `/`. Where there is no such file, `*`, `?`, `[` and braces are those of a pattern.
+    With `is_literal`, neither applies.
     """
     if is_uri(text):
         return text
+    if is_literal:
+        return file_uri(os.path.abspath(os.path.expanduser(text)))  # noqa: PTH100, PTH111
     from zoofleet._media.braces import has_braces, unquote_braces
 
     text = slashed(text)

@@ -94,6 +94,7 @@ class Viewable:
         `y1`. If present, `embedding`, `track_id`, `crop_category`, `crop_score`, `crop_embedding`, `area`, `keypoints`
         and `keypoint_scores` follow. A segmentation has `label`, `category` and `pixels`, and a flow `x`, `y`, `dx` and
         `dy`. Tensors have `name` and `tensor`. A `Result` adds `item`, `model` and `error`; a failed item is one row.
+        For the table of the CSV, which also has images without objects and pass-through columns, use `Run.to_pandas`.
 
         Raises:
             FailedPreconditionError: pandas is not installed.

@@ -347,7 +347,7 @@ class Listing:
                 counts[kind] += 1
 
     def _kind(self, uri: str) -> FileKind:
-        if self._left_out and self._decoded(uri).startswith(self._left_out):
+        if (self._left_out and self._decoded(uri).startswith(self._left_out)) or self._is_output(uri):
             return FileKind.OUTPUT
         if is_hidden(uri.removesuffix(LINK_MARK)[len(self._root) - 1 :]):
             return FileKind.HIDDEN
@@ -356,8 +356,6 @@ class Listing:
             return FileKind.UNCOMMITTED
         if uri.endswith(LINK_MARK):
             return FileKind.LINKED_FOLDER
-        if self._is_output(uri):
-            return FileKind.OUTPUT
         if self._is_named:
             return self._wanted
         # Reading an object would cost a request. If its name does not tell, a worker decodes it or reports why not.

@@ -36,7 +36,7 @@ def test_the_repr_that_markers_hash_is_kept():
         (lambda: z.Output(Path("s3://b/o")), "as a string"),
         (lambda: z.Manifest(None), "a path or a URI"),
         (lambda: z.Classify("m", precision="quick"), "'exact', 'fast'"),
-        (lambda: z.Classify(Path("m.onnx")), "add_model"),
+        (lambda: z.Classify(Path("m.onnx")).to_proto(), "add_model"),
         (lambda: z.Item(b"", 1.5), "a string or an integer"),
         (lambda: z.Videos(["s3://b/a.mp4"]), "Manifest"),
         (lambda: z.VideoTask(z.Detect), "a task such as"),

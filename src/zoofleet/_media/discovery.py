@@ -339,7 +339,7 @@ class _Search:
                     kind = kind or (FileKind.HIDDEN if entry.name in _SYSTEM_FOLDERS else None)
                     below.append((path, f"{real}{entry.name}/", kind))
                 elif path not in self._roots:
-                    kind = kind or (FileKind.OUTPUT if own.has(real, entry.name) else None)
+                    kind = FileKind.OUTPUT if own.has(real, entry.name) else kind
                     is_file = entry.is_file(follow_symlinks=False) or os.path.isfile(path)  # noqa: PTH113 - never raises
                     self._add(path, kind or _kind_in_folder(path, is_file=is_file))
             waiting += reversed(below)

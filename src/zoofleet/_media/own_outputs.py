@@ -81,6 +81,8 @@ class OwnOutputs:
 
     def has(self, folder: str, name: str) -> bool:
         """Return whether Zoofleet has written a file. Raises the transient errors of the opener and the lister."""
+        if name.startswith(f".{_RESULTS}."):
+            return True
         if not self.may_have(folder, name):
             return False
         if (found := self._subfolder(folder)) and self._is_in_subfolder(found, name):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum
 from typing import ClassVar, Final
 
 from zoofleet._catalog import shown_name
-from zoofleet._values.arguments import assign, choice, refusal
+from zoofleet._values.arguments import assign, choice, refusal, require
 from zoofleet._values.enums import member
 from zoofleet._wire.kinds import TaskKind, resolve
 from zoofleet.errors import InvalidArgumentError
@@ -78,8 +79,7 @@ class Task:
     model_name: str = field(default="", kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        if not isinstance(self.model, str):
-            raise refusal("model", self.model, "a name such as 'resnet50'; add_model returns that of a file")
+        require("model", self.model, str, os.PathLike)  # `submit` takes model files
         for name, enum in ENUMS.items():
             if (value := getattr(self, name, None)) is not None:
                 assign(self, **{name: choice(name, value, enum)})
@@ -95,6 +95,8 @@ class Task:
         Raises:
             InvalidArgumentError: a value has the wrong type, or its field cannot hold it. The server checks the ranges.
         """
+        if not isinstance(self.model, str):
+            raise refusal("model", self.model, "a name such as 'resnet50'; add_model returns that of a file")
         try:
             task = vision_pb2.Task(model=self.model, model_name=self.model_name)
             if self.precision is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import chain, dropwhile, islice
@@ -33,7 +33,7 @@ from zoofleet._media.discovery import (
     kind_of,
     selects_type,
 )
-from zoofleet._media.own_outputs import RESULT_FOLDERS, OwnOutputs
+from zoofleet._media.own_outputs import OwnOutputs
 from zoofleet._outputs.table_formats import UNCOMMITTED
 from zoofleet._storage.calls import progress
 from zoofleet._storage.storage import Storage
@@ -96,19 +96,15 @@ class Listing:
         self._takes_pairs = self._wanted is FileKind.IMAGE and any(task.HasField("estimate_flow") for task in job.tasks)
         self._takes_members = not self._takes_pairs and not any(task.HasField("video") for task in job.tasks)
         root = self._decoded(self._root)
-        self._result_folders = [self._decoded(uri).rstrip("/") + "/" for uri in job.result_folders]
-        self._own = OwnOutputs(root, pattern, lambda path: storage.open(self._encoded(path)), self._record_files)
+        folders = (job.output.uri, *job.result_folders, *job.skip_done)
+        outputs = [self._decoded(uri).rstrip("/") + "/" for uri in folders if uri]
+        self._own = OwnOutputs(
+            root, pattern, lambda path: storage.open(self._encoded(path)), self._record_files, outputs
+        )
         self._tables = Tables(storage, self._root)
         self._is_updated = (job.skip_done or job.output.format == jobs_pb2.Output.FORMAT_DELTA) and not job.output.prune
         self.total = UNCOUNTED
         self.has_uncommitted = False
-
-    @cached_property
-    def _left_out(self) -> tuple[str, ...]:
-        """The folders of other programs' results, which cannot be recognized file by file."""
-        root = self._decoded(self._root)
-        foreign = (each for each in self._result_folders if each.startswith(root) and not self._own.is_run(each))
-        return _result_folders(root, foreign)
 
     @cached_property
     def _table(self) -> DeltaManifest | None:
@@ -347,7 +343,7 @@ class Listing:
                 counts[kind] += 1
 
     def _kind(self, uri: str) -> FileKind:
-        if (self._left_out and self._decoded(uri).startswith(self._left_out)) or self._is_output(uri):
+        if self._is_output(uri):
             return FileKind.OUTPUT
         if is_hidden(uri.removesuffix(LINK_MARK)[len(self._root) - 1 :]):
             return FileKind.HIDDEN
@@ -365,9 +361,9 @@ class Listing:
             return self._wanted
 
     def _is_output(self, uri: str) -> bool:
-        if uri.endswith(".mp4") and self._wanted is not FileKind.VIDEO:  # it is skipped anyway, without a request
-            return False
         folder, _, name = self._decoded(uri).rpartition("/")
+        if uri.endswith(".mp4") and self._wanted is not FileKind.VIDEO:  # it is skipped anyway, without a request
+            return f"{folder}/".startswith(self._own.skipped_folders)
         return self._own.has(f"{folder}/", name)
 
     def _record_files(self, folder: str) -> Iterator[str]:
@@ -413,17 +409,3 @@ def _by_folder(files: Iterator[str]) -> Iterator[list[str]]:
         entered[-1][1].append(uri)
     while entered:
         yield entered.pop()[1]
-
-
-def _result_folders(root: str, outputs: Iterable[str]) -> tuple[str, ...]:
-    """Return the folders to leave out of a search of `root`. All paths or URIs are absolute and end with `/`.
-
-    An output folder below the root is left out whole. Of the root itself, only the subfolders with results are.
-    """
-    folders: list[str] = []
-    for output in outputs:
-        if output == root:
-            folders += (f"{output}{name}/" for name in RESULT_FOLDERS)
-        elif output.startswith(root):
-            folders.append(output)
-    return tuple(folders)

@@ -45,11 +45,8 @@ def test_a_task_takes_the_files_of_submit_and_warns_of_other_media(client, serve
 
 
 def test_an_output_in_the_folder_is_not_input():
-    own = {item.item_id for item in folder_items("photos", TASKS, [])}
-    Path("photos/more/annotated").mkdir()
-    Path("photos/more/annotated/2-resnet18.jpg").touch()
     items = folder_items("photos", TASKS, [Path("photos/more").absolute().as_uri()])
-    assert {item.item_id for item in items} == own
+    assert {item.item_id for item in items} == {"photos/2.jpg", "photos/10.jpg"}
 
 
 def test_other_paths_are_refused(client):

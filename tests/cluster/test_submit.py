@@ -86,8 +86,8 @@ def test_flow_pairs_neighbors(submit, option):
 
 @pytest.mark.parametrize("option", [(), ("--manifest",)])
 def test_sidecars_and_the_output_folder_are_not_items(submit, option):
-    Path("labelled/out/annotated").mkdir(parents=True)
-    shutil.copy("scene.jpg", "labelled/out/annotated/old-resnet18.jpg")
+    Path("labelled/out").mkdir()
+    shutil.copy("scene.jpg", "labelled/out")
     shutil.copy("scene.jpg", "labelled/.thumbnail.jpg")
     printed = submit(*option, "labelled", "-o", "labelled/out", "--max-error-share", "0").stdout
     assert len(records("labelled/out/results.jsonl")) == 1

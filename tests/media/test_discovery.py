@@ -133,7 +133,7 @@ def test_processed_plus_skipped_is_found(make, seed):
         processed = {path for files in found.items.values() for path in files} | set(found.videos)
         skipped = sum(int(re.match(r"skipped (\d+) \w", line)[1]) for line in found.skipped)
         assert len(processed) + skipped == total
-        assert not any(path.startswith(".") or path.endswith((".xmp", ".txt")) for path in processed)
+        assert not any(path.startswith(("out/", ".")) or path.endswith((".xmp", ".txt")) for path in processed)
 
 
 def test_an_annotated_video_is_told_from_an_original_beside_its_results(make):

@@ -3,6 +3,7 @@
 import numpy as np
 import pandas as pd
 import pytest
+from tests.support.ports import free_port
 
 from zoofleet import Classify, Detect, Item, Output, ZoofleetError, submit
 
@@ -41,7 +42,7 @@ from zoofleet import Classify, Detect, Item, Output, ZoofleetError, submit
 )
 def test_the_error_names_the_argument(tmp_path, monkeypatch, given, message):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("ZOOFLEET_DATA_DIR", str(tmp_path / "data"))
+    monkeypatch.setenv("ZOOFLEET_ADDRESS", f"127.0.0.1:{free_port()}")
     (tmp_path / "a.jpg").touch()
     with pytest.raises(ZoofleetError, match=message):
         submit(**{"inputs": "a.jpg", "model": "resnet18"} | given)

@@ -185,3 +185,9 @@ def test_a_moved_project_gets_a_warning(options):
     Path("in").rename("moved")
     ended = command(f"submit moved -m {CLASSIFIER} {options}")
     assert "moved" in (ended.out + ended.err).partition("warning:")[2].partition("\n")[0]
+
+
+def test_an_annotated_video_is_no_input():
+    save_video(Path("in/a.mp4"), ["red"])
+    command(f"video in/a.mp4 -m {CLASSIFIER} --out in/drawn")
+    assert Path("in/drawn/a.mp4").exists() and submit("in", TASK).result_count == 4

@@ -53,10 +53,10 @@ class OwnOutputs:
         pattern: the glob below the root, if any. One that spells out a name such as `annotated/` asks for outputs.
         opener: opens a file.
         lister: returns the names of a folder's `.jsonl` files, and possibly others.
-        known: output folders that need no proof.
+        known: the run's own output folders, which need no proof. Those below the root are skipped whole.
 
     Attributes:
-        is_run: returns whether a folder is the `--out` of a run.
+        skipped_folders: the folders whose files all count as outputs.
     """
 
     def __init__(
@@ -67,21 +67,24 @@ class OwnOutputs:
         lister: Callable[[str], Iterable[str]],
         known: Collection[str] = (),
     ) -> None:
-        self._root, self._open, self._list, self._known = root, opener, lister, known
+        self._root, self._open, self._list = root, opener, lister
+        self.skipped_folders = _result_folders(root, known)
         self._is_asked_for = _EXPLICIT.search(pattern) is not None
         self._subfolder = lru_cache(64)(_SUBFOLDER.fullmatch)
         self._head = lru_cache(64)(self._read_head)
-        self.is_run = lru_cache(64)(self._find_run)
+        self._is_run = lru_cache(64)(self._find_run)
         self._named = lru_cache(4)(self._read_named)
         self._records = lru_cache(16)(self._list_records)
 
     def may_have(self, folder: str, name: str) -> bool:
         """Return whether any file with this folder and suffix could be an output's."""
+        if folder.startswith(self.skipped_folders):
+            return True
         return not self._is_asked_for and (name.endswith(_SUFFIXES) or self._subfolder(folder) is not None)
 
     def has(self, folder: str, name: str) -> bool:
         """Return whether Zoofleet has written a file. Raises the transient errors of the opener and the lister."""
-        if name.startswith(f".{_RESULTS}."):
+        if folder.startswith(self.skipped_folders) or name.startswith(f".{_RESULTS}."):
             return True
         if not self.may_have(folder, name):
             return False
@@ -91,10 +94,10 @@ class OwnOutputs:
             return hash(f"{name[:-4]}.jsonl") in self._records(folder) and self._is_annotated(folder + name)
         if _PART.fullmatch(name):
             return folder != self._root and (self._is_job(folder) or self._is_table(folder))
-        if name in (_RESULTS, "results.csv", "results.parquet") and folder != self._root and self.is_run(folder):
+        if name in (_RESULTS, "results.csv", "results.parquet") and folder != self._root and self._is_run(folder):
             return True
         is_in_bucket = "://" in folder and not folder.startswith("file:")  # where each shard would cost requests
-        return name.endswith((".csv", ".parquet")) and not is_in_bucket and self.is_run(f"{folder}{name}-files/")
+        return name.endswith((".csv", ".parquet")) and not is_in_bucket and self._is_run(f"{folder}{name}-files/")
 
     def _is_in_subfolder(self, found: re.Match[str], name: str) -> bool:
         output, of_table, kind, of_video = found.groups()
@@ -104,12 +107,12 @@ class OwnOutputs:
             return output != self._root and self._is_table(output)
         if kind != "annotated" and _NUMBERED.fullmatch(name) and (of_table or of_video or self._is_job(output)):
             return not of_video or (self._head(f"{output}{of_video[:-8]}.jsonl") or b"").startswith(b'{"frame"')
-        if of_video or not (drawn := _DRAWN.fullmatch(name)) or not self.is_run(output):
+        if of_video or not (drawn := _DRAWN.fullmatch(name)) or not self._is_run(output):
             return False
         return drawn[1] in all_builders() or hash(f"{kind}/{name}") in self._named(output)
 
     def _find_run(self, folder: str) -> bool:
-        if folder in self._known or (head := self._head(folder + _RESULTS)) == b"" or _RECORD.match(head or b""):
+        if (head := self._head(folder + _RESULTS)) == b"" or _RECORD.match(head or b""):
             return True
         return any(self._head(folder + name) is not None for name in (_MARKER, _JOURNAL))
 
@@ -145,3 +148,17 @@ class OwnOutputs:
                 while line := file.readline(64 * _PROBE_BYTES):
                     named.update(hash(json.loads(path)) for path in pattern.findall(line))
         return named
+
+
+def _result_folders(root: str, outputs: Iterable[str]) -> tuple[str, ...]:
+    """Return the folders to leave out of a search of `root`. All paths or URIs are absolute and end with `/`.
+
+    An output folder below the root is left out whole. Of the root itself, only the subfolders with results are.
+    """
+    folders: list[str] = []
+    for output in outputs:
+        if output == root:
+            folders += (f"{output}{name}/" for name in RESULT_FOLDERS)
+        elif output.startswith(root):
+            folders.append(output)
+    return tuple(folders)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from zoofleet import Client, Job, Manifest, Output, OutputFormat, Task, Uri, VideoTask
 from zoofleet._client.client import pool_of
 from zoofleet._client.incomplete import warn_incomplete
+from zoofleet._local.owning_client import latest_local_cluster
 from zoofleet._outputs import csv_copy
 from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
@@ -110,7 +111,8 @@ def submit(
         deadline: when an unfinished run fails; local time if it has no time zone. None for never.
         max_error_share: the fraction of errors, 0 to 1, above which the run fails. 0 raises on any error.
         tenant: the tenant whose quotas the run counts against. Empty for the caller's own.
-        client: the cluster to use. None for that of `ZOOFLEET_ADDRESS` or `zoofleet up`, or else a temporary one.
+        client: the cluster to use. None for that of `ZOOFLEET_ADDRESS`, an open `local_cluster()` or `zoofleet up`,
+            or else a temporary one.
 
     Raises:
         IncompleteRunError: results are missing, because a job was cancelled or has failed, a folder cannot be read,
@@ -125,6 +127,8 @@ def submit(
     tasks = [each if isinstance(each, VideoTask) else VideoTask(each) for each in given]
     sampled = any(isinstance(each, VideoTask) for each in given)
     paths, source = _source_of(inputs, sampled=sampled)
+    if client is None and not os.environ.get(ADDRESS_VARIABLE):
+        client = latest_local_cluster()
     address = client.address if client else os.environ.get(ADDRESS_VARIABLE, "")
     destination = arguments.destination_of(out, output_format, address or DEFAULT_ADDRESS)
     if annotate and not destination.is_written_here:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from zoofleet._catalog import ModelName
+from zoofleet._media.own_outputs import VIDEO_COMMENT
 from zoofleet._outputs.folder_rows import must_hold
 from zoofleet._terminal.console import escape, stderr
 from zoofleet.errors import FailedPreconditionError, InvalidMediaError
@@ -155,6 +156,7 @@ class AnnotatedVideo:
         if self._target_path.exists():
             _warn(f"Replacing {self._target_path}")
         self._target = av.open(str(self._target_path.absolute()), "w")  # FFmpeg takes `a:b/` for a protocol
+        self._target.metadata["comment"] = VIDEO_COMMENT
         rate = Fraction(self._source.frame_rate or 25)
         stream: Any = self._target.add_stream(
             "libx264", rate=rate.limit_denominator(1 << 16), options={"preset": "superfast"}

@@ -28,7 +28,7 @@ from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:
-    from zoofleet import VideoInfo, VideoTask
+    from zoofleet import FrameResults, VideoInfo, VideoTask
     from zoofleet._client.video_analysis import VideoSource
     from zoofleet._runs.folders.video_results import SourceNames
 
@@ -99,7 +99,6 @@ def video(
         warn_unused(context, "on a live source, a URI or a pipe", "annotate")
     with ExitStack() as stack:
         records = stack.enter_context(open_results(out, names, live=live))
-        writer = FrameWriter(records, names, live=live)
         picture = records.path.with_suffix(".mp4")
         panels = None
         if file is not None and annotate and not live:
@@ -116,14 +115,20 @@ def video(
         duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)
         reached, totals, answers, report = 0.0, Totals(), Answers(), Report()
+
+        def show(frame: FrameResults, record: dict[str, Any]) -> None:
+            for result in record["results"]:
+                answers.add(result)
+            is_damage = analysis.summary is not None and 0 < analysis.summary.decoded_frame_count <= frame.frame_index
+            if panels is not None and not is_damage:
+                panels.add(frame)
+
+        writer = FrameWriter(records, names, live=live, on_written=show)
         for count, frame in enumerate(with_damage(analysis)):
             if not count and analysis.info and analysis.info.warning:
                 warn(analysis.info.warning)
             report.add_frame(frame, names.short)
-            for result in writer.write(frame)["results"]:
-                answers.add(result)
-            if panels is not None and not records.has_earlier and analysis.summary is None:
-                panels.add(frame)
+            writer.write(frame)
             totals.add(frame)
             reached = frame.pts
             total = _seconds_to_come(analysis.info, duration, tasks[0], max_frames) if analysis.info else 0.0

@@ -76,11 +76,15 @@ class ResultFile:
 
     def finish(self) -> None:
         """Write any held errors, unless they would replace good results. `has_earlier` then stays true."""
-        if self.has_earlier:
-            with self.path.open("rb") as file:
-                if any(b'"task":' in line or b'"error":' not in line for line in file):
-                    return
-        self.write_lines(b"")
+        if not self.has_earlier_success():
+            self.write_lines(b"")
+
+    def has_earlier_success(self) -> bool:
+        """Return whether the first record would replace anything but errors."""
+        if not self.has_earlier:
+            return False
+        with self.path.open("rb") as file:
+            return any(b'"task":' in line or b'"error":' not in line for line in file)
 
     def _remove_earlier(self) -> None:
         self._file.truncate(0)

@@ -7,7 +7,7 @@ import json
 import mmap
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
@@ -16,8 +16,8 @@ from urllib.parse import urlsplit
 
 from zoofleet import Result, VideoAnalysis
 from zoofleet._kinds import ATTACHMENTS
+from zoofleet._outputs.base import Record
 from zoofleet._outputs.folder_rows import must_hold, render_frame
-from zoofleet._outputs.json_lines import json_line
 from zoofleet._outputs.records import frame_record
 from zoofleet._outputs.updates.merged_results import FileNames
 from zoofleet._outputs.updates.result_file import ResultFile
@@ -104,41 +104,64 @@ def with_damage(analysis: VideoAnalysis) -> Iterator[FrameResults]:
 class FrameWriter:
     """Writes the frames of one source. Label maps and flows get subfolders, which the result file's lock covers.
 
-    Those of a `live` source are only summarized, because they would fill the disk.
+    Args:
+        results: the source's file.
+        names: its names.
+        live: only summarize label maps and flows, which would fill the disk.
+        on_written: receives each frame that is written, and its record.
     """
 
-    def __init__(self, results: ResultFile, names: SourceNames, *, live: bool) -> None:
+    def __init__(
+        self,
+        results: ResultFile,
+        names: SourceNames,
+        *,
+        live: bool,
+        on_written: Callable[[FrameResults, Record], None],
+    ) -> None:
         self._results = results
         self._source = {"source": names.source} if names.source else {}
         self._live = live
+        self._on_written = on_written
         self._folder = results.path.parent
         self._subfolder = f"{results.path.stem}-frames"
         self._has_begun = False
+        self._held: list[FrameResults] = []
 
-    def write(self, frame: FrameResults) -> dict[str, Any]:
-        """Write a frame, and return its record. The first success replaces the results of an earlier run."""
-        if self._live:
-            self._results.write(record := frame_record(frame) | self._source)
-        elif must_hold(frame, self._results):
-            self._results.hold(json_line(record := frame_record(frame) | self._source).encode())
-        else:
-            self._results.write(record := self._save(frame) | self._source)
-        return record
+    def write(self, frame: FrameResults) -> None:
+        """Write a frame. The results of an earlier run stay until the first success."""
+        self._held.append(frame)
+        if self._live or not must_hold(frame, self._results):
+            self._write_held()
 
     def finish(self) -> None:
-        """Mark the results as complete, unless those of an earlier run have stayed."""
-        self._results.finish()
-        if not self._results.has_earlier:
-            with suppress(OSError):
-                Unfinished.remove(self._folder, self._results.path.name)
+        """Mark the results as complete, unless there were only errors and good earlier results stay."""
+        if self._live or (any(frame.results for frame in self._held) and self._results.has_earlier_success()):
+            return
+        self._write_held()
+        with suppress(OSError):
+            Unfinished.remove(self._folder, self._results.path.name)
 
-    def _save(self, frame: FrameResults) -> dict[str, Any]:
-        if not self._has_begun:
-            self._has_begun = True
-            with suppress(OSError):  # the name may be too long for a marker
-                Unfinished().write(self._folder, self._results.path.name)
-            self._results.begin()
-            self._delete_earlier()
+    def _write_held(self) -> None:
+        if not (self._has_begun or self._live):
+            self._begin()
+        frames, self._held = self._held, []
+        for frame in frames:
+            record = frame_record(frame) if self._live else self._save(frame)
+            self._results.write(record | self._source)
+            self._on_written(frame, record)
+
+    def _begin(self) -> None:
+        self._has_begun = True
+        with suppress(OSError):  # the name may be too long for a marker
+            Unfinished().write(self._folder, self._results.path.name)
+        self._results.begin()
+        for kind in ATTACHMENTS.values():
+            for path in (self._folder / kind / self._subfolder).glob("*"):
+                if _FRAME_FILE.fullmatch(path.name):
+                    path.unlink()
+
+    def _save(self, frame: FrameResults) -> Record:
         names = FileNames()
 
         def new_file(model: str, pattern: str) -> Path:
@@ -148,12 +171,6 @@ class FrameWriter:
             return path
 
         return render_frame(frame, self._folder, new_file)
-
-    def _delete_earlier(self) -> None:
-        for kind in ATTACHMENTS.values():
-            for path in (self._folder / kind / self._subfolder).glob("*"):
-                if _FRAME_FILE.fullmatch(path.name):
-                    path.unlink()
 
 
 def _is_own(record: dict[str, Any], names: SourceNames, *, live: bool) -> bool:

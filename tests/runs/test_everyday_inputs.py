@@ -89,7 +89,7 @@ def test_only_the_users_photos_are_inputs(fleet):
     for items, *output in ((["a.png"], "parts", "parquet"), (["a.png"], "delta", "delta"), (Manifest("list.txt"), "r")):
         fleet.wait_output(fleet.create_job(items, SEGMENTER, output=Output(*output)).name)
     for path in (".", "**/*"):
-        found = discover([path], outputs=[Path(), Path("my out")])
+        found = discover([path])
         assert sorted(found.take(FileKind.IMAGE)) == ["a.png", *own] and not found.take(FileKind.SHARD)
         job = fleet.create_job(Manifest(path), CLASSIFIER)
         sources = sorted(result.source for result in fleet.read_results(job.name))

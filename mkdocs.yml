@@ -80,6 +80,7 @@ nav:
           - Bulk jobs: bulk.md
           - Second runs and Delta tables: second-runs.md
           - Detection and embeddings: tasks.md
+          - Building datasets: datasets.md
       - Video:
           - Videos: videos.md
           - Tracking and counting: counting.md

@@ -18,13 +18,17 @@ import pytest
 from demo import dataset
 from google.rpc import code_pb2
 from PIL import Image, ImageDraw
+from pycocotools.coco import COCO
+from pycocotools.mask import toBbox
+from tests.support import onnx_graphs as graphs
 from tests.support.client.up import Up
+from tests.support.colored_photos import GREEN, RED, save_photos
 from tests.support.docs import programs, snippets
 from tests.support.footage import record
 from tests.support.worker.calls import small_clip
 
 import zoofleet
-from zoofleet import Client, errors
+from zoofleet import Client, OnnxRecipe, errors
 from zoofleet._catalog import ModelName, categories
 from zoofleet._values.results import Flow
 from zoofleet.v1 import vision_pb2
@@ -46,6 +50,7 @@ MODELS = {
     "resnet50@IMAGENET1K_V1": CLASSIFIER,
     "resnet50@IMAGENET1K_V2": CLASSIFIER,
     "deeplabv3_resnet50": "lraspp_mobilenet_v3_large@SHAPES_V1",
+    "r3d_18": "r3d_18@random",
     "raft_large@C_T_V1": "raft_small@SHAPES_V1",
 }
 """The models of the pages, and the small ones that stand for them here."""
@@ -139,6 +144,29 @@ def test_the_quickstart(home: tuple[Path, Up], monkeypatch: pytest.MonkeyPatch) 
     for line in shown:
         pattern = ".+".join(map(re.escape, re.split(r"…|[0-9a-f]{32}|\d+\.\d(?= s|/s)", line)))
         assert re.search(f"(?m)^{pattern}$", printed), f"{line}\nis not in:\n{printed}"
+
+
+@pytest.mark.cluster
+def test_the_protos_compile(home: tuple[Path, Up]) -> None:
+    (home[0] / "protos").symlink_to(ROOT / "protos")
+    run("docs/protocol.md", *home)
+    assert len(list(home[0].glob("stubs/zoofleet/v1/*_pb2.py"))) == len(list(ROOT.glob("protos/zoofleet/v1/*")))
+
+
+@pytest.mark.cluster
+def test_datasets(home: tuple[Path, Up], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    save_photos(tmp_path / "photos", 3)
+    (tmp_path / "recordings").symlink_to(home[0] / "recordings")
+    (path := tmp_path / "masks.onnx").write_bytes(graphs.yolo(masks=True))
+    monkeypatch.setitem(MODELS, "maskrcnn_resnet50_fpn", model := "onnx_detector@masks")
+    with Client(home[1].address) as client:
+        client.add_weights(model, path, onnx=OnnxRecipe("yolo"), preprocessing=graphs.SQUASH, categories=graphs.COLORS)
+    assert "['recordings/a.mp4'] (1, 512)" in run("docs/datasets.md", tmp_path, home[1])
+    dataset = COCO(tmp_path / "dataset/annotations/instances_default.json")
+    assert len(dataset.imgs) == len(dataset.anns) == 3
+    for each in dataset.anns.values():
+        x0, y0, x1, y1 = {"red": RED, "green": GREEN}[dataset.cats[each["category_id"]]["name"]]
+        assert toBbox(each["segmentation"]) == pytest.approx([x0, y0, x1 - x0, y1 - y0], abs=6)
 
 
 @pytest.mark.cluster

@@ -35,12 +35,15 @@ class Limits:
         labels: the wanted labels; None for all. Others are dropped before any limit on the number applies, including
             the detector's own.
         nms_threshold: replaces the detector's own IoU threshold. The images of a batch must agree on it.
+        capacity: raises the detector's own limit on detections to this number, and a one-stage detector's candidates
+            in proportion. The largest capacity of a batch applies to all of its images.
     """
 
     score_threshold: float = 0.0
     max_detections: int = sys.maxsize
     labels: tuple[int, ...] | None = None
     nms_threshold: float | None = None
+    capacity: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +116,11 @@ def nms_threshold_of(limits: Sequence[Limits] | None, own: float) -> float:
     if others:
         raise InvalidArgumentError(f"the limits have the nms_threshold {first} and {others[0]}; accepted: one value")
     return first
+
+
+def capacity_of(limits: Sequence[Limits] | None, own: int) -> int:
+    """Return how many detections of each image a detector keeps, given its own limit."""
+    return max([own, *(limit.capacity for limit in limits or ())])
 
 
 def of_wanted_labels(values: Tensor, limits: Sequence[Limits] | None, images: Tensor | None = None) -> Tensor:

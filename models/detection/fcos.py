@@ -38,6 +38,7 @@ from zoofleet.models.detection._selection import (
     Candidates,
     Limits,
     best_of_maps,
+    capacity_of,
     choose,
     nms_threshold_of,
     of_wanted_labels,
@@ -241,13 +242,14 @@ class FCOS(Detector):
     def _detect(
         self, batch: ImageList, features: dict[str, Tensor], limits: Sequence[Limits] | None = None
     ) -> list[Detection]:
+        capacity = capacity_of(limits, self.detections_per_img)
         maps = list(features.values())
         logits, codes, centredness = self.head(maps)
         anchors = self.anchor_generator(batch, maps)[0]
         image, anchor, label, score = best_of_maps(
             [of_wanted_labels(each, limits) for each in logits],
             centredness,
-            count=self.topk_candidates,
+            count=self.topk_candidates * capacity // self.detections_per_img,
             threshold=self.score_thresh,
         )
         boxes = self.box_coder.decode(torch.cat(codes, dim=1)[image, anchor], anchors[anchor])
@@ -255,7 +257,7 @@ class FCOS(Detector):
             Candidates(boxes, score, label, image),
             batch.image_sizes,
             iou_threshold=nms_threshold_of(limits, self.nms_thresh),
-            limit=self.detections_per_img,
+            limit=capacity,
         )
         return within(found, limits)
 

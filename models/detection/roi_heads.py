@@ -23,7 +23,15 @@ from zoofleet.models.detection._inputs import check_labels
 from zoofleet.models.detection._keypoints import keypoint_loss, locate_keypoints
 from zoofleet.models.detection._masks import mask_loss, mask_probabilities
 from zoofleet.models.detection._options import check_counts, check_fractions
-from zoofleet.models.detection._selection import Candidates, Limits, choose, nms_threshold_of, of_wanted_labels, within
+from zoofleet.models.detection._selection import (
+    Candidates,
+    Limits,
+    capacity_of,
+    choose,
+    nms_threshold_of,
+    of_wanted_labels,
+    within,
+)
 from zoofleet.models.detection.transform import Detection, Target
 from zoofleet.models.ops import box_iou
 
@@ -294,7 +302,7 @@ class RoIHeads(nn.Module):
             Candidates(boxes, scores[region, label], label, image[region]),
             sizes,
             iou_threshold=nms_threshold_of(limits, self.nms_thresh),
-            limit=self.detections_per_img,
+            limit=capacity_of(limits, self.detections_per_img),
             min_side=_MIN_SIDE,
         )
 

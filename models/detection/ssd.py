@@ -34,6 +34,7 @@ from zoofleet.models.detection._selection import (
     Candidates,
     Limits,
     best_of_classes,
+    capacity_of,
     choose,
     nms_threshold_of,
     of_wanted_labels,
@@ -208,19 +209,22 @@ class SSD(Detector):
     def _detect(
         self, batch: ImageList, features: dict[str, Tensor], limits: Sequence[Limits] | None = None
     ) -> list[Detection]:
+        capacity = capacity_of(limits, self.detections_per_img)
         logits, codes, anchors = self._scores(batch, features)
         scores = of_wanted_labels(logits.softmax(dim=-1), limits)
         # A box suppresses only weaker ones, so those below every limit need not enter. The margin covers rounding.
         needed = 0.99 * min(limit.score_threshold for limit in limits) if limits else 0.0
         image, anchor, label, score = best_of_classes(
-            scores[:, :, 1:], count=self.topk_candidates, threshold=max(self.score_thresh, needed)
+            scores[:, :, 1:],
+            count=self.topk_candidates * capacity // self.detections_per_img,
+            threshold=max(self.score_thresh, needed),
         )
         boxes = self.box_coder.decode(codes[image, anchor], anchors[anchor])
         found = choose(
             Candidates(boxes, score, label + 1, image),  # 0 is background
             batch.image_sizes,
             iou_threshold=nms_threshold_of(limits, self.nms_thresh),
-            limit=self.detections_per_img,
+            limit=capacity,
         )
         return within(found, limits)
 

@@ -191,3 +191,22 @@ def test_an_annotated_video_is_no_input():
     save_video(Path("in/a.mp4"), ["red"])
     command(f"video in/a.mp4 -m {CLASSIFIER} --out in/drawn")
     assert Path("in/drawn/a.mp4").exists() and submit("in", TASK).result_count == 4
+
+
+@pytest.mark.parametrize("form", ["jsonl", "delta"])
+def test_the_summary_counts_images_at_the_limit_of_detections(form):
+    save_photos("photos", 7)
+    line = f"submit photos -m {DETECTOR} --output-format {form} --max-detections"
+    assert "2 of 7 items reached the limit" in command(f"{line} 2").err and "limit" not in command(f"{line} 3").err
+
+
+@pytest.mark.parametrize("suffix", ["csv", "jsonl", "parquet"])
+def test_start_and_end_columns_get_a_warning(suffix):
+    save_video(Path("a.mp4"), ["red"] * 2)
+    table = pd.DataFrame({"path": ["a.mp4"], "time_start": [1], "End (s)": [2], "friends": [3]})
+    table.to_csv("clips.csv", index=False)
+    table.to_json("clips.jsonl", orient="records", lines=True)
+    table.to_parquet("clips.parquet")
+    for output in ("--out", "--output-uri"):
+        printed = command(f"submit clips.{suffix} -m {CLASSIFIER} --frame-step 1 {output} x{output}").out
+        assert printed.count("regardless of") == printed.count("regardless of 'time_start', 'End (s)';") == 1

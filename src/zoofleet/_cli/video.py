@@ -114,7 +114,7 @@ def video(
         bar = Bar(stack.enter_context(progress()), "Analyzed", None, "s of video")
         duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)
-        reached, totals, answers, report = 0.0, Totals(), Answers(), Report()
+        reached, totals, answers, report = 0.0, Totals(), Answers([each.task for each in tasks]), Report()
 
         def show(frame: FrameResults, record: dict[str, Any]) -> None:
             for result in record["results"]:

@@ -266,7 +266,7 @@ def _summarize(client: Client, job: Job, report: Report) -> None:
     """Print the answers and errors in a job's first results, if the cluster has kept them besides its output."""
     are_small = all(isinstance(task, Classify | ClassifyClip | Detect) for task in job.tasks)
     are_few = not job.of_videos and job.committed_count <= FEW_ITEMS
-    answers, unnamed = Answers(), job.row_error_count
+    answers, unnamed = Answers(job.tasks), job.row_error_count
     if are_small or are_few or job.row_error_count == job.row_count:
         with suppress(ZoofleetError):
             for record in islice(_flat_records(client, job), _SUMMARIZED_RESULTS):

@@ -105,7 +105,8 @@ class _Runner:
             report = self._write_folder(marker, Resumed())
         finish_folder(client, self._destination, report, earlier)
         if not report.kept_earlier:
-            print_folder_answers(self._destination.folder, submission.files.items if submission.merges else ())
+            items = submission.files.items if submission.merges else ()
+            print_folder_answers(self._destination.folder, submission.tasks, items)
             self._suggest_retry(report)
         return report
 

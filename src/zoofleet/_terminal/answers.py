@@ -16,12 +16,12 @@ from typing import Final
 
 import orjson
 
-from zoofleet import Detect, VideoTask
+from zoofleet import Detect, Task, VideoTask
 from zoofleet._kinds import KINDS
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 from zoofleet._portable import path_of
-from zoofleet._terminal.console import counted, escape, notice, stderr
+from zoofleet._terminal.console import counted, escape, notice, stderr, warn
 from zoofleet._wire.kinds import resolve
 
 FEW_ITEMS: Final = 10
@@ -43,14 +43,17 @@ class _Group:
 
     size: int = 0
     empty: int = 0
+    full: int = 0
     first: list[Record] = field(default_factory=list)
     classes: Counter[str] = field(default_factory=Counter)
 
 
 class Answers:
-    """Summarizes results in memory that does not grow with their number."""
+    """Summarizes results in memory that does not grow with their number. `tasks` have produced them."""
 
-    def __init__(self) -> None:
+    def __init__(self, tasks: Sequence[Task]) -> None:
+        detectors = (resolve(task.to_proto())[0] for task in tasks if isinstance(task, Detect))
+        self._limits = {task.model: task.detect.max_detections for task in detectors}
         self._groups: dict[tuple[str, str, str], _Group] = defaultdict(_Group)
 
     def add(self, record: Record) -> None:
@@ -64,6 +67,9 @@ class Answers:
             group.first.append(record)
         names = _classes(record)
         group.empty += not names
+        group.full += len(names) == (
+            self._limits.get(record["model"]) or self._limits.get(record.get("model_name", ""))
+        )
         for name in names:
             group.classes[name] += 1
 
@@ -75,6 +81,9 @@ class Answers:
                 stderr().print(f"[bold]{escape(model)}[/]", soft_wrap=True)
             for line in lines:
                 stderr().print(escape(line), soft_wrap=True)
+            if group.full:
+                among = f"{'the first ' if is_partial else ''}{counted(group.size, noun)}"
+                warn(f"{group.full} of {among} reached the limit of --max-detections, and may have more objects")
 
 
 def _lines(group: _Group, task: str, noun: str, scope: str) -> Iterator[str]:
@@ -114,9 +123,9 @@ def _listed(classes: Counter[str]) -> str:
     return ", ".join(texts)
 
 
-def print_folder_answers(folder: Path, items: Collection[str] = ()) -> None:
+def print_folder_answers(folder: Path, tasks: Sequence[Task], items: Collection[str] = ()) -> None:
     """Print the answers in an `--out` folder, only for `items` if given, and mention files that no result names."""
-    answers, others = Answers(), _result_files(folder)
+    answers, others = Answers(tasks), _result_files(folder)
     with (folder / RESULTS_FILE).open("rb") as file:
         for line in file:
             with suppress(ValueError, KeyError, TypeError, AttributeError):  # another tool may have added the line

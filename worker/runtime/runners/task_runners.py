@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from types import MappingProxyType
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, TypeVar, cast, final
 
 import numpy as np
 import torch
@@ -24,6 +24,7 @@ from zoofleet._values.outcomes.batch import OutcomeBatch
 from zoofleet._values.results import Bool, Detections, Flow, Outcome, Segmentation, categories_of
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
+from zoofleet._wire.task_options import OPTIONS, TILED_DETECTIONS
 from zoofleet.errors import InternalError, InvalidArgumentError, ItemTooLargeError
 from zoofleet.models.detection import Detector, Limits
 from zoofleet.models.ops import paste_masks_to_rle, upsampled_argmax
@@ -74,6 +75,16 @@ class _DetectOptions:
     max_detections: int
     categories: Sequence[str] = ()
     nms_threshold: float = 0.0
+    tile_size: int = 0
+
+    @property
+    def capacity(self) -> int:
+        """`Limits.capacity`. The defaults leave a detector's own limit, which is at least 100, in place."""
+        default = cast(int, OPTIONS["max_detections"].default)
+        is_tiled_default = bool(self.tile_size) and self.max_detections == default * TILED_DETECTIONS
+        if self.max_detections <= default or is_tiled_default:
+            return 0
+        return min(self.max_detections, default * TILED_DETECTIONS)  # a tile has the maximum of a whole image
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,9 +256,8 @@ class _SegmentRunner(Runner[NoOptions]):
 class _DetectRunner(Runner[_DetectOptions]):
     """Finds objects.
 
-    Detectors themselves drop what is below their own score threshold (0.05, or 0.001 for SSDlite) and keep a fixed
-    number of detections (100, or 300 for SSDlite), as the reference does. The task's categories apply before that. Its
-    other options choose among those, before masks and keypoints are computed.
+    Detectors drop what is below their own score threshold (0.05, or 0.001 for SSDlite), as the reference does.
+    The task's options choose among the rest, before masks and keypoints are computed.
     """
 
     options = _DetectOptions
@@ -292,14 +302,17 @@ class _DetectRunner(Runner[_DetectOptions]):
         size = _size(picture)  # the preset leaves it as it is
         # An image that is padded further than it would be alone has other features near its edges.
         key = self.module.batch_key(*size)
-        key += (round(options.nms_threshold * 2**32),) if options.nms_threshold else ()
+        if options.nms_threshold or options.capacity:
+            key += (round(options.nms_threshold * 2**32), options.capacity)
         return Prepared((picture,), size, key, self._batch_size, self._limits(options), table)
 
     @final
     def _limits(self, options: _DetectOptions) -> Limits:
         """Return the options that a model must know before it finishes its detections."""
         labels = labels_of(options.categories, self.categories, str(self.name)) if options.categories else None
-        return Limits(options.score_threshold, options.max_detections, labels, options.nms_threshold or None)
+        return Limits(
+            options.score_threshold, options.max_detections, labels, options.nms_threshold or None, options.capacity
+        )
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
         images = [self._to_device(item) for item in batch]

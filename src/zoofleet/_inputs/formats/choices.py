@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Callable, Iterable, Sequence
 from datetime import date, datetime
 from typing import Any, Final
@@ -23,6 +24,11 @@ NULLS: Final = frozenset({"", "na", "n/a", "#n/a", "<na>", "nan", "nat", "none",
 _MAX_COLUMNS: Final = 64
 _MAX_NAME: Final = 256
 _MAX_WARNINGS: Final = 10
+_SPAN_COLUMN: Final = re.compile(
+    r"(time|t|clip|segment|frame)?(start|begin|end|stop)(time|timestamp|frame)?\W?(s|ms|secs?|seconds?)?\W?"
+)
+"""The normalized names of columns that select a part of a video, such as `time_start` in Kinetics."""
+
 _BOOLS: Final = {"true": True, "false": False, "1": True, "0": False}
 
 
@@ -98,6 +104,11 @@ class Choices:
         if len(self.warnings) < _MAX_WARNINGS and text not in self.warnings:
             self.warnings.append(text)
 
+    def warn_of_spans(self, names: Iterable[str]) -> None:
+        """Warn if a list of videos has start or end columns. They are not applied: its files may already be trimmed."""
+        if self.wanted is FileKind.VIDEO and (spans := [n for n in names if _SPAN_COLUMN.fullmatch(normalized(n))]):
+            self.warn(f"each video is analyzed whole, regardless of {listed(spans)}; to analyze parts, trim the files")
+
     def require_none(self, manifest: str, *, columns: bool = False, image: bool = False, suffix: bool = False) -> None:
         """Raise ChoiceError if one of these options is set, since it does not apply to the kind of `manifest`."""
         for option, value in (
@@ -157,6 +168,7 @@ def position_of(name: str, names: Sequence[str], option: str) -> int:
 
 def field_positions(names: Sequence[str], choices: Choices) -> dict[str, int]:
     """Return the position of each field's column, and warn of unused columns of URIs. Raises as `position_of`."""
+    choices.warn_of_spans(names)
     found = positions(names)
     if choices.image_column:
         return found | {"uri": position_of(choices.image_column, names, "--image-column")}

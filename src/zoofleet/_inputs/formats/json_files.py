@@ -44,6 +44,7 @@ def read_json(
     Raises:
         FormatError: a document is malformed or is not a list of items. In JSON Lines, only the line is an error.
     """
+    choices.warn_of_spans(_first_keys(head))
     fields = partial(_chosen_fields, choices.image_column, choices.names, partitions) if choices.is_set else _fields
     if _is_document(head.strip(), prefer_lines=prefer_lines):
         return enumerate(map(fields, _Document(blocks).values(choices.image_column)), 1)
@@ -68,6 +69,10 @@ def settle_types(entries: Entries, choices: Choices) -> None:
     choices.settle(map(common_type, types))
     if missing := [each.name for each in choices.columns if not each.type and each.name not in choices.seen]:
         raise ChoiceError(f"--column {listed(missing)}: no entry has this key")
+
+
+def _first_keys(head: str) -> Iterator[str]:
+    yield from dict.fromkeys(re.findall(r'"([\w ()-]{1,40})"\s*:', head))
 
 
 def _is_document(head: str, *, prefer_lines: bool) -> bool:

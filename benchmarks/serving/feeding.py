@@ -18,15 +18,18 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack, chdir, suppress
+from fractions import Fraction
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, Final
 
+import av
 import numpy as np
 import onnx
 import psutil
 import pyarrow.compute as pc
 from benchmarks.harness.machine import Machine
+from PIL import Image
 from tests.compatibility.releases import extract
 
 import zoofleet
@@ -34,9 +37,15 @@ import zoofleet
 HERE: Final = Path(__file__).resolve().parent
 SHARD_IMAGES: Final = 1000
 OBJECTS: Final = 20
+DENSE_OBJECTS: Final = 10
+VIDEOS: Final = {"1080p": ("1920x1080", "4M"), "540p": ("960x540", "1M")}
+IMAGES_PER_FRAME: Final = 8
 
 RESNET: Final = ("--model", "resnet50@random")
 PARQUET: Final = ("--output-format", "parquet")
+MASKS: Final = ("--model", "maskrcnn_resnet50_fpn@random")
+MAPS: Final = ("--model", "lraspp_mobilenet_v3_large@random")
+FLOWS: Final = ("--model", "raft_small@random")
 ROWS: Final = {
     "shards": (*RESNET, *PARQUET),
     "shards-embed": (*RESNET, *PARQUET, "--embed"),
@@ -50,6 +59,16 @@ MORE_ROWS: Final = {
     "shards-jsonl": RESNET,
     "shards-delta": (*RESNET, "--output-format", "delta"),
     "listing": (*RESNET, *PARQUET),
+    "shards-boxes": ("--model", "fasterrcnn_resnet50_fpn@random", *PARQUET),
+    "shards-masks": (*MASKS, *PARQUET),
+    "shards-keypoints": ("--model", "keypointrcnn_resnet50_fpn@random", *PARQUET),
+    "shards-yolo-masks": ("--model", "yolo-masks.onnx", *PARQUET),
+    "shards-maps": (*MAPS, *PARQUET),
+    "folder-maps": (*MAPS, "--no-annotate"),
+    "job-1080p-masks": (*MASKS, *PARQUET),
+    "job-1080p-maps": (*MAPS, *PARQUET),
+    "job-540p-flows": (*FLOWS, *PARQUET),
+    "file-540p-flows": (*FLOWS, "--no-annotate"),
 }
 """The options of each command. A name begins with the kind of input."""
 
@@ -88,6 +107,8 @@ class Cluster:
             "shards": ("--manifest", f"{inputs}/*.tar", "--output-uri"),
             "listing": ("--manifest", f"{inputs}/files/", "--output-uri"),
             "folder": (f"{inputs}/files", "--out"),
+            "job": ("--manifest", f"{inputs}/{video_of(row)}.mp4", "--output-uri"),
+            "file": (f"{inputs}/{video_of(row)}.mp4", "--out"),
         }
         output, before = Path("output").resolve(), self._servers()
         command = self._start("submit", *(ROWS | MORE_ROWS)[row], *sources[row.partition("-")[0]], str(output))
@@ -96,8 +117,8 @@ class Cluster:
         if status:
             raise SystemExit(self._log.read_text()[-5000:])
         rows = zoofleet.read_output(output, columns=["error", "boxes"])
-        assert len(rows) == rows["error"].null_count == count
-        assert pc.list_value_length(rows["boxes"]).unique().to_pylist() in ([None], [OBJECTS])
+        assert len(rows) == rows["error"].null_count == results_of(row, count)
+        assert pc.list_value_length(rows["boxes"]).unique().to_pylist() in ([None], [OBJECTS], [DENSE_OBJECTS])
         shutil.rmtree(output)
         return costs | {"command": np.array([usage.ru_utime + usage.ru_stime, self._gil_seconds(command.pid)])}
 
@@ -122,6 +143,39 @@ class Cluster:
         return np.fromfile(file, np.int64)[1::3].sum() / 1e9 if file.exists() else 0.0
 
 
+def video_of(row: str) -> str | None:
+    return next((name for name in VIDEOS if name in row), None)
+
+
+def frames_of(count: int) -> int:
+    return max(count // IMAGES_PER_FRAME, 2)
+
+
+def results_of(row: str, count: int) -> int:
+    return frames_of(count) - row.endswith("flows") if video_of(row) else count
+
+
+def write_video(name: str, counts: dict[str, int]) -> None:
+    """Write a video of `VIDEOS` to each folder. It repeats two seconds."""
+    size, bit_rate = VIDEOS[name]
+    with av.open(f"testsrc2=s={size}:r=25:d=2", format="lavfi") as source, av.open(f"{name}.mp4", "w") as target:
+        stream = target.add_stream("libx264", 25, {"preset": "veryfast", "bf": "0", "b": bit_rate})
+        stream.width, stream.height = map(int, size.split("x"))
+        for frame in source.decode(video=0):
+            frame.pict_type = av.video.frame.PictureType.NONE
+            target.mux(stream.encode(frame))
+        target.mux(stream.encode())
+    for folder, count in counts.items():
+        with av.open(f"{name}.mp4") as source, av.open(f"{folder}/{name}.mp4", "w") as target:
+            stream = target.add_stream_from_template(source.streams.video[0])
+            packets = [packet for packet in source.demux() if packet.size]
+            for number, original in enumerate(islice(cycle(packets), frames_of(count))):
+                packet = av.Packet(bytes(original))
+                packet.stream, packet.is_keyframe = stream, original.is_keyframe
+                packet.pts, packet.dts, packet.duration, packet.time_base = number, number, 1, Fraction(1, 25)
+                target.mux(packet)
+
+
 def write_inputs(folder: Path, photos: Sequence[Path], count: int) -> None:
     """Repeat the photos as files, and as tar shards."""
     (folder / "files").mkdir(parents=True)
@@ -134,10 +188,10 @@ def write_inputs(folder: Path, photos: Sequence[Path], count: int) -> None:
         os.link(folder / "0.tar", folder / f"{number}.tar")
 
 
-def write_yolo(path: Path) -> None:
+def write_yolo(path: Path, *, masks: bool = False) -> None:
     """Write a model with YOLO11n's shapes that finds the same objects in any image, each with ten anchors."""
     random = np.random.default_rng(0)
-    columns = np.zeros((1, 84, 8400), np.float32)
+    columns = np.zeros((1, 116 if masks else 84, 8400), np.float32)
     columns[0, :4] = random.uniform(200, 400, (4, 840)).repeat(10, axis=1)
     anchors = np.arange(10 * OBJECTS)
     columns[0, 4 + anchors // 10, anchors] = random.uniform(0.6, 0.9, len(anchors))
@@ -152,30 +206,47 @@ def write_yolo(path: Path) -> None:
             change = Mul(level, scale)
             output0 = Add(change, columns)
         }""")
+    if masks:
+        columns[0, 84:] = random.normal(size=(32, 8400))
+        cells = random.normal(size=(32, 8, 8)).astype(np.float32)
+        prototypes = np.array([[Image.fromarray(each).resize((160, 160)) for each in cells]])
+        model.graph.initializer.append(onnx.numpy_helper.from_array(prototypes, "prototypes"))
+        model.graph.node.append(onnx.helper.make_node("Mul", ["pixel", "scale"], ["shift"]))
+        model.graph.node.append(onnx.helper.make_node("Add", ["shift", "prototypes"], ["output1"]))
+        model.graph.output[0].type.tensor_type.shape.dim[1].dim_value = columns.shape[1]
+        shape: list[str | int] = ["N", 32, 160, 160]
+        model.graph.output.append(onnx.helper.make_tensor_value_info("output1", onnx.TensorProto.FLOAT, shape))
     model.graph.initializer.append(onnx.numpy_helper.from_array(columns, "columns"))
     names = str({label: f"class {label}" for label in range(80)})
-    onnx.helper.set_model_props(model, {"stride": "32", "task": "detect", "imgsz": "[640, 640]", "names": names})
+    task = "segment" if masks else "detect"
+    onnx.helper.set_model_props(model, {"stride": "32", "task": task, "imgsz": "[640, 640]", "names": names})
     onnx.save(model, path)
 
 
-def built_tree(revision: str, folder: Path) -> Path:
-    extract(revision, folder)
-    for arguments in (("-S", "csrc", "-B", "build/ops"), ("--build", "build/ops", "--parallel")):
-        subprocess.run(["cmake", *arguments], cwd=folder, stdout=subprocess.DEVNULL, check=True)
+def built_tree(revision: str) -> Path:
+    """Return the sources of a commit with their kernels. They are kept for the next run."""
+    commit = subprocess.check_output(["git", "rev-parse", revision], cwd=HERE, text=True).strip()
+    folder = HERE.parents[1] / "build/feeding" / commit
+    if not (folder / "build/ops/libzoofleet_ops.so").exists():
+        shutil.rmtree(folder, ignore_errors=True)
+        extract(commit, folder)
+        for arguments in (("-S", "csrc", "-B", "build/ops"), ("--build", "build/ops", "--parallel")):
+            subprocess.run(["cmake", *arguments], cwd=folder, stdout=subprocess.DEVNULL, check=True)
     return folder
 
 
-def measure(clusters: dict[str, Cluster], row: str, count: int, rounds: int) -> None:
+def measure(clusters: dict[str, Cluster], row: str, counts: dict[str, int], rounds: int) -> None:
     """Print each cluster's medians. The start of the command, as in a job of one image, does not count."""
     runs: dict[str, list[Costs]] = defaultdict(list)
     starts = {}
     for name, cluster in clusters.items():
-        cluster.submit(row, "warm-up", 2 * SHARD_IMAGES)
+        cluster.submit(row, "warm-up", counts["warm-up"])
         starts[name] = cluster.submit(row, "start", 1)["command"]
     for _ in range(rounds):
         for name, cluster in clusters.items():
-            costs = cluster.submit(row, "all", count)
+            costs = cluster.submit(row, "all", counts["all"])
             runs[name].append(costs | {"command": np.maximum(costs["command"] - starts[name], 0)})
+    count = results_of(row, counts["all"])
     for name, found in runs.items():
         cpu, gil = np.median([[costs[role] for role in ROLES] for costs in found], axis=0).T / count * 1e6
         cells = [f"{total:,.0f} / {held:,.0f}" for total, held in zip(cpu[:3], gil, strict=False)]
@@ -186,30 +257,37 @@ def measure(clusters: dict[str, Cluster], row: str, count: int, rounds: int) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("photos", type=Path, help="a folder of JPEGs, which are repeated")
-    parser.add_argument("--items", type=int, default=8000, help=f"images per job, a multiple of {SHARD_IMAGES}")
+    parser.add_argument(
+        "--items", type=int, default=8000, help=f"images per job, or {IMAGES_PER_FRAME} times its frames"
+    )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--rows", nargs="+", choices=[*ROWS, *MORE_ROWS], default=[*ROWS])
     parser.add_argument("--baseline", metavar="COMMIT")
     arguments = parser.parse_args()
     photos = sorted(arguments.photos.resolve().glob("*.[jJ][pP]*[gG]"))
-    if not photos or arguments.items < 1 or arguments.items % SHARD_IMAGES:
-        parser.error(f"name a folder that contains JPEG files, and a multiple of {SHARD_IMAGES} items")
-    print(f"On: {Machine.here()}\nµs per image: CPU time / of which with the GIL. Limits are in images/s.\n")
+    if not photos or arguments.items < 1 or arguments.items % min(arguments.items, SHARD_IMAGES):
+        parser.error(f"name a folder that contains JPEG files, and up to {SHARD_IMAGES} items or a multiple of that")
+    print(f"On: {Machine.here()}\nµs per result: CPU time / of which with the GIL. Limits are in results/s.\n")
     with tempfile.TemporaryDirectory(prefix="zf-feeding-") as name, ExitStack() as stack:
         clocks, work = Path(name), Path(name, "work")
         compiler = [os.environ.get("CC", "cc"), "-O2", "-shared", "-fPIC", HERE.parent / "harness/gil_clock.c"]
         subprocess.run([*compiler, "-o", clocks / "gil_clock.so", "-ldl"], check=True)
-        for inputs, count in (("start", 1), ("warm-up", 2 * SHARD_IMAGES), ("all", arguments.items)):
+        warm_up = 2 * SHARD_IMAGES if arguments.items > 4 * SHARD_IMAGES else max(arguments.items // 4, 1)
+        counts = {"start": 1, "warm-up": warm_up, "all": arguments.items}
+        for inputs, count in counts.items():
             write_inputs(work / inputs, photos, count)
         write_yolo(work / "yolo.onnx")
+        write_yolo(work / "yolo-masks.onnx", masks=True)
         stack.enter_context(chdir(work))
+        for video in filter(None, set(map(video_of, arguments.rows))):
+            write_video(video, counts)
         clusters = {"this tree": Cluster(stack, clocks, None)}
         if arguments.baseline:
-            clusters[arguments.baseline] = Cluster(stack, clocks, built_tree(arguments.baseline, clocks / "baseline"))
+            clusters[arguments.baseline] = Cluster(stack, clocks, built_tree(arguments.baseline))
         print(f"| command | version | {' | '.join(ROLES)} | limit per worker | limit per job |")
         print("| --- " * (len(ROLES) + 4) + "|")
         for row in arguments.rows:
-            measure(clusters, row, arguments.items, arguments.rounds)
+            measure(clusters, row, counts, arguments.rounds)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """Runs in each process of `scripts/bench feeding`: counts its GIL time, and empties a worker's networks."""
 
 import ctypes
+import functools
 import mmap
 import os
 import sys
@@ -9,6 +10,7 @@ from typing import Any
 
 THREADS = 1024
 OBJECTS = 20
+DENSE_OBJECTS = 10
 
 
 def count_gil_time(folder: Path) -> None:
@@ -46,9 +48,72 @@ def empty_networks() -> None:
     ResNet.forward, SSD._scores, SSD._features = classify, detect, lambda *_: {}
 
 
+def smooth(channels: int, size: tuple[int, int], cells: int) -> Any:
+    import torch
+
+    values = torch.randn(1, channels, cells, cells, generator=torch.Generator().manual_seed(0))
+    return torch.nn.functional.interpolate(values, size, mode="bicubic")[0]
+
+
+def empty_rcnns() -> None:
+    """Replace all that a GPU would do, including resizing."""
+    import torch
+
+    from zoofleet.worker.runtime.runners.task_runners import _DetectRunner
+
+    torch.manual_seed(0)
+    corners = 0.6 * torch.rand(DENSE_OBJECTS, 2)
+    boxes = torch.cat([corners, corners + 0.1 + 0.25 * torch.rand(DENSE_OBJECTS, 2)], dim=1)
+    common = {"labels": torch.ones(DENSE_OBJECTS).long(), "scores": torch.linspace(0.99, 0.8, DENSE_OBJECTS)}
+    extras = {
+        "fasterrcnn_resnet50_fpn": {},
+        "maskrcnn_resnet50_fpn": {"masks": (4 * smooth(DENSE_OBJECTS, (28, 28), 4) + 2).sigmoid()[:, None]},
+        "keypointrcnn_resnet50_fpn": {
+            "keypoints": 100 * torch.rand(DENSE_OBJECTS, 17, 3),
+            "keypoints_scores": torch.rand(DENSE_OBJECTS, 17),
+        },
+    }
+    scaled = functools.cache(lambda height, width: boxes * torch.tensor([width, height, width, height]))
+    real_outputs, real_takes_yuv = _DetectRunner.outputs, _DetectRunner.takes_yuv.fget
+
+    def outputs(runner: Any, batch: Any, plan: Any) -> Any:
+        if (extra := extras.get(runner.name.builder)) is None:
+            return real_outputs(runner, batch, plan)
+        return [{"boxes": scaled(*(item.reduced_size or item.image_size)), **common, **extra} for item in batch]
+
+    _DetectRunner.outputs = outputs
+    _DetectRunner.takes_yuv = property(lambda runner: runner.name.builder not in extras and real_takes_yuv(runner))
+
+
+def empty_dense_networks() -> None:
+    import torch
+
+    from zoofleet.worker.runtime.runners import task_runners
+
+    labels = (5 * smooth(4, (1080, 1920), 9).argmax(0)).byte()
+
+    @functools.cache
+    def label_map(height: int, width: int) -> Any:
+        return labels.repeat(height // 1080 + 1, width // 1920 + 1)[:height, :width].clone()
+
+    @functools.cache
+    def flow(height: int, width: int) -> Any:
+        return 5 * smooth(2, (height, width), 12) + 0.02 * torch.randn(2, height, width)
+
+    def flows(_runner: Any, batch: Any, _plan: Any) -> Any:
+        return flow(*batch[0].inputs[0].shape[1:]).expand(len(batch), -1, -1, -1)
+
+    runners, kinds = task_runners._RUNNERS, task_runners.TaskKind
+    runners[kinds.ESTIMATE_FLOW].outputs = flows
+    runners[kinds.SEGMENT].outputs = lambda _runner, batch, _plan: {"out": [None] * len(batch)}
+    sys.modules[runners[kinds.SEGMENT].__module__].upsampled_argmax = lambda _logits, size: label_map(*size)
+
+
 if "FEEDING_CLOCKS" in os.environ:
     if os.environ.get("FEEDING_BASELINE"):  # it is on PYTHONPATH, which an editable installation would hide
         sys.meta_path[:] = [finder for finder in sys.meta_path if not type(finder).__module__.startswith("_editable_")]
     count_gil_time(Path(os.environ["FEEDING_CLOCKS"]))
     if {"zoofleet", "worker"} <= set(sys.orig_argv[:6]):
         empty_networks()
+        empty_rcnns()
+        empty_dense_networks()

@@ -21,24 +21,23 @@ from zoofleet._catalog import ModelName
 from zoofleet._catalog.labels import labels_of
 from zoofleet._media.image.reduction import original_size
 from zoofleet._values.outcomes.batch import OutcomeBatch
-from zoofleet._values.results import Bool, Detections, Flow, Outcome, Segmentation, categories_of
+from zoofleet._values.results import Bool, Detections, Outcome, Segmentation, categories_of
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.task_options import OPTIONS, TILED_DETECTIONS
-from zoofleet.errors import InternalError, InvalidArgumentError, ItemTooLargeError
+from zoofleet.errors import InternalError, ItemTooLargeError
 from zoofleet.models.detection import Detector, Limits
 from zoofleet.models.ops import paste_masks_to_rle, upsampled_argmax
 from zoofleet.models.ops._batches import Resizing
 from zoofleet.models.ops._bytes import resize_like_torch
-from zoofleet.models.optical_flow import RAFT
 from zoofleet.models.segmentation import Segmenter
 from zoofleet.worker.runtime.device.stacks import Stacked
 from zoofleet.worker.runtime.images.jpeg_runs import Size
 from zoofleet.worker.runtime.images.yuv import resized_from_yuv
-from zoofleet.worker.runtime.runners.plan import EXACT, Plan
+from zoofleet.worker.runtime.runners.flow_runner import FlowRunner
+from zoofleet.worker.runtime.runners.plan import Plan
 from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS, FrameWindow, NoOptions, Prepared, Raw, Runner
 from zoofleet.worker.video.decoder_client import frames_of_clip
-from zoofleet.worker.video.frame_cache import FrameState, state_of
 
 __all__ = ["published", "runner_type"]
 
@@ -46,15 +45,6 @@ _WITHOUT_BACKBONE: Final = MappingProxyType({"weights_backbone": None})
 """Builders that take weights for the backbone alone would fetch its default ones."""
 
 _LEAST_SHRUNK_PIXELS: Final = 500_000
-
-_FLOW_STEP: Final = 8
-"""RAFT's features have an eighth of the image's sides, which must be whole (Teed and Deng 2020, section 3.1)."""
-
-_FLOW_MIN_SIDE: Final = 128
-"""Its fourth and smallest level of correlations halves those features three times, and needs two of them a side."""
-
-_FLOW_BATCH_PIXELS: Final = 500_000
-"""Most pixels of the first images of a batch of pairs: more fill the memory's bandwidth alone, and only take memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,11 +75,6 @@ class _DetectOptions:
         if self.max_detections <= default or is_tiled_default:
             return 0
         return min(self.max_detections, default * TILED_DETECTIONS)  # a tile has the maximum of a whole image
-
-
-@dataclass(frozen=True, slots=True)
-class _FlowOptions:
-    num_flow_updates: int
 
 
 _Ranking = TypeVar("_Ranking", bound=_ClassifyOptions)
@@ -403,106 +388,12 @@ def _size(picture: Tensor) -> tuple[int, int]:
     return picture.shape[1], picture.shape[2]
 
 
-class _FlowRunner(Runner[_FlowOptions]):
-    """Estimates the flow of image pairs, which are padded to the sides that RAFT takes and cropped again."""
-
-    options = _FlowOptions
-    memory_format = torch.contiguous_format
-    module: RAFT
-
-    @classmethod
-    def window(cls, options: _FlowOptions) -> FrameWindow:
-        return FrameWindow(2, overlap=1)
-
-    def prepare(self, images: Iterable[Image.Image], options: _FlowOptions) -> Prepared:
-        first, second = images
-        if first.size != second.size:
-            raise InvalidArgumentError(
-                f"a pair of {first.width} x {first.height} and {second.width} x {second.height} pixels; both images "
-                "must have the same size"
-            )
-        self._check_size(*original_size(first))
-        pair = self._picture(first), self._picture(second)
-        states = tuple(state for image in (first, second) if (state := state_of(image)) is not None)
-        return self._of(pair, (first.height, first.width), options, self._table, states)
-
-    def _made(self, image: Image.Image) -> Tensor:
-        return self._padded(self._preset.pixels(image))
-
-    def _taken(self, inputs: Sequence[Tensor], options: _FlowOptions) -> Prepared:
-        size = _size(inputs[0])
-        self._check_size(*size)
-        one, two = map(self._padded, inputs)
-        return self._of((one, two), size, options, None)
-
-    def _check_size(self, height: int, width: int) -> None:
-        """Raise ItemTooLargeError where a pair has more pixels than the worker takes."""
-        if height * width > self._config.max_flow_pixels:
-            raise ItemTooLargeError(
-                f"the images have {width} x {height} pixels, which exceeds the limit of {self._config.max_flow_pixels} "
-                "pixels for optical flow (worker setting --max-flow-pixels or ZOOFLEET_MAX_FLOW_PIXELS)"
-            )
-
-    def _of(
-        self,
-        pair: tuple[Tensor, Tensor],
-        size: tuple[int, int],
-        options: _FlowOptions,
-        table: Tensor | None,
-        states: tuple[FrameState, ...] = (),
-    ) -> Prepared:
-        """Return a pair that has been padded from a size (H, W)."""
-        key = (*pair[0].shape, options.num_flow_updates)
-        most = min(self._batch_size, max(_FLOW_BATCH_PIXELS // (size[0] * size[1]), 1))
-        return Prepared(pair, size, key, most, table=table, states=states)
-
-    def _padded(self, image: Tensor) -> Tensor:
-        """Repeat the last row and column of an image (3, H, W) up to the sides that RAFT takes: (3, h, w)."""
-        height, width = (max(-(-side // _FLOW_STEP) * _FLOW_STEP, _FLOW_MIN_SIDE) for side in image.shape[1:])
-        rows = torch.arange(height).clamp(max=image.shape[1] - 1)
-        columns = torch.arange(width).clamp(max=image.shape[2] - 1)
-        return self._transfer.pinned(image.permute(1, 2, 0)[rows][:, columns].permute(2, 0, 1))
-
-    def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Tensor:
-        num_flow_updates = batch[0].key[-1]
-        pair = self.collate(batch, 0), self.collate(batch, 1)
-        # Compiled encoders take whole pairs.
-        features = self._features(batch, pair) if plan is EXACT and all(item.states for item in batch) else None
-        flows: Tensor = self.form(plan).predict(*pair, num_flow_updates, features)
-        return flows  # (N, 2, h, w)
-
-    def _features(self, batch: Sequence[Prepared], pair: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
-        """Return the features of both images of each pair, and keep the second's for the stream's next pair."""
-        name = str(self.name)
-        states = [item.states[place] for place in range(2) for item in batch]
-        images = torch.cat(pair)  # (2 * N, 3, h, w)
-        # Read once: the batch of the next pairs may run at the same time, and drops what it has used.
-        known = {state: kept for state in states if (kept := state.features.get(name)) is not None}
-        missing = {state: place for place, state in enumerate(states) if state not in known}
-        if missing:
-            encoded = self.module.feature_encoder(images[list(missing.values())])
-            for state, features in zip(missing, encoded, strict=True):
-                known[state] = state.features[name] = features.clone()  # or all would stay in memory with one
-        features = torch.stack([known[state] for state in states])
-        for state in states[: len(batch)]:
-            state.features.pop(name, None)
-        return features[: len(batch)], features[len(batch) :]
-
-    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
-        flows = self.outputs(batch, plan)
-        return [{"flow": flow} for flow in flows]
-
-    def finish(self, prepared: Prepared, raw: Raw, options: _FlowOptions) -> Outcome:
-        height, width = prepared.image_size
-        return Flow(raw["flow"][:, :height, :width].numpy())
-
-
 _RUNNERS: Final[Mapping[TaskKind, type[Runner[Any]]]] = {
     TaskKind.CLASSIFY: _ClassifyRunner,
     TaskKind.SEGMENT: _SegmentRunner,
     TaskKind.DETECT: _DetectRunner,
     TaskKind.CLASSIFY_CLIP: _ClipRunner,
-    TaskKind.ESTIMATE_FLOW: _FlowRunner,
+    TaskKind.ESTIMATE_FLOW: FlowRunner,
 }
 
 

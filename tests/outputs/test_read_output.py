@@ -37,7 +37,8 @@ def test_an_out_folder_with_images_frames_a_video_and_a_torn_line(tmp_path):
     (tmp_path / "results.jsonl").write_text(text + '{"item":"c","mo')
     (tmp_path / "clip.jsonl").write_text(lines(frame))
     (tmp_path / "manifest.jsonl").write_text(lines({"uri": "a.jpg"}))
-    table = read_output(tmp_path)
+    with pytest.warns(UserWarning, match="several runs"):
+        table = read_output(tmp_path)
     assert [(row["item"] or row["video"], row["model"]) for row in table.to_pylist()] == [
         *[("clip", "m"), ("clip", "n"), ("a", "m"), ("b", "m"), ("v.mp4", "m"), ("v.mp4", "n")]
     ]
@@ -137,6 +138,7 @@ def test_the_files_of_cameras_in_both_formats(s3):
         assert found == 2 * [{"time": TIME, "outage": None}, {"time": TIME, "outage": outage}]
 
 
+@pytest.mark.filterwarnings("ignore:.*several runs")
 def test_the_marker_of_an_unfinished_run_causes_a_warning(tmp_path):
     (tmp_path / "results.jsonl").write_text('{"item":"a","model":"m"}\n')
     (tmp_path / "clip.v2.jsonl").write_text('{"frame":0,"pts":0.0,"results":[{"item":"0","model":"m"}]}\n')
@@ -144,7 +146,7 @@ def test_the_marker_of_an_unfinished_run_causes_a_warning(tmp_path):
     for stem, names in {"results": ["results.jsonl", "results.parquet"], "clip.v2": ["clip.v2.jsonl"]}.items():
         (marker := tmp_path / f".{stem}.jsonl.unfinished").touch()
         for name in ("", *names):
-            with pytest.warns(errors.IncompleteWarning, match=f"{stem}.jsonl ended early") as caught:
+            with pytest.warns(errors.IncompleteWarning, match=f"{name or names[0]} ended early") as caught:
                 assert read_output(tmp_path / name).num_rows == (1 if name else 2)
-            assert [each.filename for each in caught] == [__file__]
+            assert [each.filename for each in caught] == [__file__] * (1 if name else 2)
         marker.unlink()

@@ -21,6 +21,8 @@ from zoofleet import Classify, Detect, Item, Output, ZoofleetError, submit
         ({"inputs": np.zeros((4, 4, 3), np.uint8)}, "one column"),
         ({"inputs": pd.DataFrame({"path": ["a.jpg"]})}, "one column"),
         ({"inputs": pd.Series(["a.jpg", None])}, r"inputs\[1\] is .*Drop missing values"),
+        ({"inputs": np.array("a.jpg")}, "one column"),
+        ({"deadline": pd.NaT}, "a datetime"),
         ({"model": []}, "at least one model"),
         ({"model": Detect}, "model is of type type"),
         ({"model": "resnt18"}, "did you mean resnet18"),

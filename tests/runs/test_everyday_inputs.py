@@ -95,7 +95,7 @@ def test_only_the_users_photos_are_inputs(fleet):
         sources = sorted(result.source for result in fleet.read_results(job.name))
         assert sources == [Path(each).absolute().as_uri() for each in ("a.png", *own)]
         assert fleet.get_job(job.name).skipped["output"] > 2 * WINDOW
-    assert len(submit(Manifest("."), CLASSIFIER, out="my out", client=fleet).to_pandas()["item"].unique()) == 5
+    assert len(submit(Manifest("."), CLASSIFIER, out="new", client=fleet).to_pandas()["item"].unique()) == 5
     for path in ("killed/annotated", "k*/annotated/*.jpg"):
         assert len(discover([path]).take(FileKind.IMAGE)) == 1
 

@@ -93,8 +93,8 @@ def test_every_job_and_output_gives_the_table_of_the_csv():
     found = [as_csv(run.to_pandas()), as_csv(table.to_pandas())]
     assert command("jobs results table --out copy.parquet").code == command("jobs results table --out copy").code == 1
     for source in (run.jobs[0].name, "first.csv", "table", "copy.parquet", "copy"):
-        command(f"jobs results {source} --out again.csv")
-        found.append(pd.read_csv("again.csv"))
+        command(f"jobs results {source} --out again/{source}.csv")
+        found.append(pd.read_csv(f"again/{source}.csv"))
     expected, *others = (each.sort_values(["item", "model", "label"]) for each in (pd.read_csv("first.csv"), *found))
     assert len(expected) == 11 and set(run.to_pandas().sku) == {2**60 + n for n in range(5)}
     for other in others:
@@ -153,13 +153,13 @@ def test_copies_follow_the_results_unless_they_were_edited():
 
 
 def test_an_export_replaces_no_results():
-    for out in ("cafe", "feed"):  # both could be the start of a job's id
+    for out in ("cafe", "a1", "feed", "a.csv"):  # most could be the start of a job's id
         submit("in", TASK, out)
     before = files()
-    for target in ("cafe", "feed", "feed --output-format csv", "feed/results.jsonl"):
+    for target in ("cafe", "feed", "feed --output-format csv", "feed/results.jsonl", "a.csv"):
         with pytest.raises(BadParameter, match="replace or mix"):
             command(f"jobs results cafe --out {target}")
-    assert files() == before
+    assert files() == before and command("jobs results a1").out.count("\n") == 3
 
 
 @pytest.mark.slow
@@ -210,3 +210,42 @@ def test_start_and_end_columns_get_a_warning(suffix):
     for output in ("--out", "--output-uri"):
         printed = command(f"submit clips.{suffix} -m {CLASSIFIER} --frame-step 1 {output} x{output}").out
         assert printed.count("regardless of") == printed.count("regardless of 'time_start', 'End (s)';") == 1
+
+
+@pytest.mark.parametrize("options", [{"skip_done": "out"}, {"output_format": "delta"}])
+def test_every_spelling_of_a_list_is_in_its_table(site, options):
+    submit("in", TASK, **options)
+    save_video(Path("a.mp4"), ["blue"])
+    colors = {
+        str(Path("in/red.png").absolute()): "red",
+        "./in/red.png": "red",
+        "./a.mp4": "blue",
+        "N/A": "",
+        "x[1].png": "",
+    }
+    colors |= {f"{site}/in/{color}.png?sig={'a' * 400}": color for color in COLORS}
+    for result_count in (6, 2):
+        run = submit(list(colors), TASK, **options)
+        table = run.to_pandas()
+        found = sorted(zip(table["item"].fillna(table.video), table.category.fillna(""), strict=True))
+        assert found == sorted([*colors.items(), ("in/blue.png", "blue"), ("in/green.png", "green")])
+        assert run.result_count == result_count
+
+
+@pytest.mark.parametrize(
+    "other", ["video a.mp4", "submit a.mp4 --output-uri out", "submit a.mp4 --output-format delta"]
+)
+def test_readers_warn_of_several_runs_in_one_folder(other):
+    save_video(Path("a.mp4"), ["blue"])
+    command(f"{other} -m {CLASSIFIER}")
+    assert len(submit("in", TASK).to_pandas()) == read_output("out/results.jsonl").num_rows == 3
+    with pytest.warns(UserWarning, match="several runs"):
+        read_output("out")
+    assert "several runs" in command("jobs results out").err
+
+
+def test_deleted_label_maps_of_skipped_items_get_a_warning():
+    line = f"submit in -m {SEGMENTER} --skip-done out"
+    assert "lacks" not in command(line).err
+    min(files("out/label_maps")).unlink()
+    assert "out lacks 1 file" in command(line).err

@@ -31,7 +31,7 @@ from zoofleet._terminal.console import (
 )
 from zoofleet._terminal.job_status import WaitNotices, print_details, print_output, wait_for_output, wait_notice
 from zoofleet._wire.address import DEFAULT_ADDRESS
-from zoofleet.errors import NotFoundError, UnavailableError
+from zoofleet.errors import ZoofleetError
 
 app = typer.Typer(no_args_is_help=True, help="List, watch, collect, pause, change, cancel and delete jobs.")
 
@@ -163,7 +163,7 @@ def _job_named(context: typer.Context, name: str) -> str | None:
     if not Path(name).exists():
         return resolve_job(context, name)
     if not name.isdecimal():  # such as a date
-        with suppress(NotFoundError, UnavailableError), connect(context.params["address"], timeout=1) as client:
+        with suppress(ZoofleetError), connect(context.params["address"], timeout=1) as client:
             return client.get_job(resolve_job(context, name)).name
     return None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable, Collection, Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -132,6 +133,11 @@ def with_reader(
             found = read(reader := OutputReader(*files(folder), columns), name)
     except (NotFoundError, InvalidArgumentError, FailedPreconditionError, PermissionDeniedError) as error:
         raise type(error)(f"cannot read the output {os.fspath(uri)!r}: {error}") from None
+    if reader.mixture:
+        remedy = "name one file, or give each run its own folder"
+        warnings.warn(
+            f"{os.fspath(uri)!r} has the outputs of several runs, and {reader.mixture}; {remedy}", stacklevel=3
+        )
     for reason in sorted(reader.incomplete):
         warn_incomplete(f"the output {os.fspath(uri)!r} is incomplete: {reason}")
     return found

@@ -59,6 +59,7 @@ class OutputReader:
 
     Attributes:
         incomplete: why the results that were read are incomplete, with one reason per job or run.
+        mixture: a warning if the folder has the outputs of separate runs. Empty otherwise.
     """
 
     def __init__(self, opener: Opener, lister: Lister, columns: Sequence[str] | None) -> None:
@@ -66,6 +67,7 @@ class OutputReader:
         self._list = lister
         self._columns = columns
         self.incomplete: set[str] = set()
+        self.mixture = ""
         self._text_types: dict[str, set[str]] = defaultdict(set)  # by column, what its texts in JSON stand for
 
     def folder(self) -> pa.Table:
@@ -152,6 +154,9 @@ class OutputReader:
 
     @contextmanager
     def _snapshot(self) -> Iterator[Snapshot]:
+        with suppress(PermissionDeniedError):
+            if exists(self._open, RESULTS_FILE):
+                self.mixture = f"only its Delta table was read, not {RESULTS_FILE}"
         markers = list_markers(self._list)  # first, because a job that finishes meanwhile deletes its marker
         with read_snapshot(self._open, self._list) as snapshot:
             if reason := why_table_incomplete(markers, snapshot.transactions):
@@ -164,7 +169,7 @@ class OutputReader:
         with suppress(PermissionDeniedError, InvalidArgumentError):  # such as a name that is too long for a marker
             of_file = f"{folder_of_file(Path(name))}/.{RESULTS_FILE}.unfinished"
             if exists(self._open, f".{lines}.unfinished") or exists(self._open, of_file):
-                self.incomplete.add(f"the run that writes {lines} ended early or is still running")
+                self.incomplete.add(f"the run that writes {name} ended early or is still running")
 
     def _check_queued(self, folder: str) -> None:
         """Look for the hidden file of a job that has written no part yet."""
@@ -190,6 +195,9 @@ class OutputReader:
             for name in ([RESULTS_FILE] if jobs else self._list("*.jsonl"))
             if exists(self._open, name) and (name == RESULTS_FILE or self._has_frames(name))
         ]
+        if RESULTS_FILE in names and (jobs or len(names) > 1):
+            other = "a job's parts" if jobs else next(name for name in names if name != RESULTS_FILE)
+            self.mixture = f"the rows of {RESULTS_FILE} and {other} were added up"
         for name in names:
             self._check_run(name)
         if not jobs and not names:

@@ -28,6 +28,7 @@ from zoofleet._runs.identity import RunIdentity
 from zoofleet._runs.inputs import manifest_among, manifest_uri
 from zoofleet._runs.report import Report
 from zoofleet._runs.running import run
+from zoofleet._runs.spellings import Spellings
 from zoofleet._runs.submission import Request
 from zoofleet._terminal.console import counted, only_stderr, warn
 from zoofleet._wire.address import ADDRESS_VARIABLE, DEFAULT_ADDRESS
@@ -61,6 +62,7 @@ class Run:
     skipped_count: int
     jobs: tuple[Job, ...] = field(repr=False)
     _read: Callable[[], csv_copy.Records] = field(repr=False, compare=False)
+    _spellings: Spellings = field(repr=False, compare=False)
 
     def to_pandas(self) -> pd.DataFrame:
         """Return the output as the table of `results.csv`: one row per class or object, in no particular order.
@@ -74,7 +76,8 @@ class Run:
         """
         if find_spec("pandas") is None:
             raise FailedPreconditionError("pandas is not installed: run pip install pandas")
-        return csv_copy.data_frame(self._read())
+        records = self._read()
+        return csv_copy.data_frame(lambda: self._spellings.apply(records()))
 
 
 def submit(
@@ -97,8 +100,8 @@ def submit(
 
     Args:
         inputs: a file, folder, glob, URL, bucket, list file or shard; a list or column of paths and URLs; or a
-            `Manifest`, which can pass columns through. Each distinct image of a list is one item, whose `item` is the
-            text that you gave. If its file is missing, it fails.
+            `Manifest`, which can pass columns through. Each file of a list runs once, and fails if it is missing.
+            In `Run.to_pandas`, its `item` is the text that you gave.
         model: a name such as `resnet50`, `hf://OWNER/REPO`, or a model's file or folder; a task of such a model, to
             set options, as in `Detect("best.onnx", score_threshold=0.25)`; or a list of up to eight. A `VideoTask`
             also says that the inputs are videos.
@@ -149,7 +152,7 @@ def submit(
             deadline=deadline.astimezone() if deadline else None,
             max_error_share=max_error_share,
         )
-        return _outcome(destination, run(cluster, request))
+        return _outcome(destination, run(cluster, request), Spellings(paths if request.is_column else ()))
 
 
 def _source_of(inputs: object, *, sampled: bool) -> tuple[list[str], list[str] | Manifest]:
@@ -168,7 +171,7 @@ def _location(destination: Destination) -> str:
     return str((destination.file or destination.folder).absolute())
 
 
-def _outcome(destination: Destination, report: Report) -> Run:
+def _outcome(destination: Destination, report: Report, spellings: Spellings) -> Run:
     """Return the run of a report, or raise IncompleteRunError with it."""
     out, reasons = _location(destination), list(report.incomplete)
     if report.kept_earlier and report.error_count:
@@ -184,6 +187,7 @@ def _outcome(destination: Destination, report: Report) -> Run:
         error_count=report.error_count,
         skipped_count=sum(done_count(job.skipped) for job in report.jobs),
         jobs=tuple(report.jobs),
+        _spellings=spellings,
         _read=local if destination.is_written_here else partial(_output_records, out),
     )
     if problem:

@@ -28,7 +28,7 @@ def is_single(value: object) -> bool:
 
 def locations_of(given: object, name: str) -> list[str]:
     """Return the paths and URIs in an argument, which is one of them, a list or a column."""
-    if len(getattr(given, "shape", ())) > 1:
+    if not isinstance(given, str) and len(getattr(given, "shape", (0,))) != 1:
         raise _invalid(name, given, "one column of paths or URLs, such as table['path']")
     if is_single(given):
         return [location_of(given, name)]
@@ -83,7 +83,7 @@ def check_options(client: object, annotate: object, deadline: object, max_error_
         raise _invalid("client", client, "a Client, such as Client('HOST:PORT') or local_cluster()")
     if not isinstance(annotate, bool | None):
         raise _invalid("annotate", annotate, "True, False or None")
-    if not isinstance(deadline, datetime | None):
+    if not isinstance(deadline, datetime | None) or deadline != deadline:  # NaT
         raise _invalid("deadline", deadline, "a datetime, such as datetime.now() + timedelta(hours=2)")
     if max_error_share is not None and not (isinstance(max_error_share, Real) and 0 <= float(max_error_share) <= 1):
         raise _invalid("max_error_share", max_error_share, "0 to 1")

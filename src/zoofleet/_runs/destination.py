@@ -18,7 +18,7 @@ from zoofleet._wire.locations import is_uri, to_uri
 from zoofleet.errors import FailedPreconditionError, UsageError
 
 _FILES: Final = {".csv": Format.CSV, ".parquet": Format.PARQUET, ".jsonl": Format.JSONL}
-_SUFFIXES: Final = _FILES | {".json": Format.COCO, ".delta": Format.DELTA}
+_SUFFIXES: Final = _FILES | {".json": Format.COCO, ".delta": Format.DELTA, ".tsv": Format.CSV, ".xlsx": Format.CSV}
 _REMOTE_TABLE: Final = (
     "the scheduler writes Delta tables, and it runs on another machine; pass a bucket as --out, such as "
     "s3://bucket/table, or a folder of that machine as --output-uri"
@@ -103,6 +103,8 @@ class Destination:
         _warn_if_named_like_a_file(out, form or Format.JSONL)
         if (path / LOG).is_dir():
             warn(f"{path} has a Delta table, which this run does not update; add --output-format delta")
+        elif (path / "_job.json").exists():
+            warn(f"{path} has the parts of another job, which stay beside this run's results; use another folder")
         return cls(path, is_written_here=True, copy=None if form is Format.JSONL else form)
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -19,7 +20,7 @@ from zoofleet._outputs import csv_copy
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.json_lines import json_line
 from zoofleet._outputs.records import frame_record, record_of
-from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE, folder_of_file
 from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._portable import path_of
 from zoofleet._runs.collecting import collect, ended_job, finish_folder
@@ -84,8 +85,13 @@ def export_output(location: str, form: Format, destination: Destination | None) 
         else:
             copies.save(target, form, lambda file: _write(reader, name, form, file, report))
 
-    with collected_warnings() as reasons:
+    with (
+        collected_warnings() as reasons,
+        warnings.catch_warnings(record=True, action="always", category=UserWarning) as notes,
+    ):
         with_reader(location, None, export)
+    for note in notes:
+        warn(str(note.message))
     report.incomplete += reasons
     return _announced(report)
 
@@ -102,7 +108,7 @@ def _export_target(location: str, form: Format, destination: Destination) -> Pat
     source, results = os.path.realpath(path_of(location)), target.with_name(RESULTS_FILE)
     is_own_copy = target != results and source in map(os.path.realpath, (target.parent, results))
     is_among_results = (destination.file is None or target == results) and results.exists() and not is_own_copy
-    if is_among_results or os.path.realpath(target) == source:
+    if is_among_results or folder_of_file(target).exists() or os.path.realpath(target) == source:
         raise UsageError(f"{target} would replace or mix with stored results; pass another file as --out")
     target.parent.mkdir(parents=True, exist_ok=True)
     return target

@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from glob import has_magic
+from glob import has_magic, iglob
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -18,8 +18,9 @@ from zoofleet._media.discovery import FileKind, Inputs, discover, kind_of, suffi
 from zoofleet._media.sources import VIDEO_SUFFIXES, unreadable
 from zoofleet._portable import slashed
 from zoofleet._terminal.console import counted
+from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet._wire.locations import is_uri, to_uri
-from zoofleet._wire.sources import NO_CONTAINER
+from zoofleet._wire.sources import NO_CONTAINER, LocalSources, shortened
 from zoofleet.errors import UsageError
 
 _LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
@@ -116,11 +117,16 @@ def choose(
 
 
 def named_by_location(locations: Sequence[str], *, room: int = 0) -> list[str]:
-    """Return the ids of paths and URIs, as `item_ids` does. Results show them, so they have no password."""
-    ids = list(item_ids(map(_without_login, locations), room=room))
+    """Return the ids of paths and URIs, with `room` bytes to spare."""
+    ids = list(item_ids((uri_id(each, room) if is_uri(each) else each for each in locations), room=room))
     if len(ids) < len(locations):
         raise UsageError("two URIs differ only in their user name or password; pass each file once")
     return ids
+
+
+def uri_id(uri: str, room: int = 0) -> str:
+    """Return a URI's id. Results show it, so it has no password."""
+    return shortened(_without_login(uri), MAX_ITEM_ID_BYTES - room)
 
 
 def _without_login(location: str) -> str:
@@ -149,14 +155,23 @@ def _is_list(location: str) -> bool:
 def _find(paths: Sequence[str], named_as: FileKind | None, outputs: Sequence[Path], *, is_column: bool) -> Inputs:
     """Search the local paths, and add the inputs that are taken as they are written."""
     literal = dict.fromkeys(path for path in paths if is_uri(path) or (is_column and _is_media_file(path)))
+    if is_column and literal:  # a placeholder such as `N/A` fails as a missing file does
+        literal |= dict.fromkeys(path for path in paths if path not in literal and not _matches_any(path))
     inputs = discover([path for path in paths if path not in literal], named_as=named_as, outputs=outputs)
     for path in list(inputs.named) if literal else ():  # `discover` may have taken a sidecar for the only input
         if (kind := kind_of(path)) in (FileKind.SIDECAR, FileKind.ARCHIVE, FileKind.SHARD):
             inputs.left[path] = kind
-    for path in map(slashed, literal):
+    sources, first_spellings = LocalSources(), dict[str, str]()
+    for path in literal:
+        first_spellings.setdefault(path if is_uri(path) else sources.uri(path), slashed(path))
+    for path in first_spellings.values():
         inputs.left[path] = named_as or (FileKind.VIDEO if _names_videos(path) else FileKind.IMAGE)
         inputs.named.add(path)
     return inputs
+
+
+def _matches_any(path: str) -> bool:
+    return os.path.lexists(path) or any(iglob(path, recursive=True))  # noqa: PTH207 - as the shell does it
 
 
 def _is_media_file(path: str) -> bool:

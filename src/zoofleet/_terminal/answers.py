@@ -126,16 +126,23 @@ def _listed(classes: Counter[str]) -> str:
 def print_folder_answers(folder: Path, tasks: Sequence[Task], items: Collection[str] = ()) -> None:
     """Print the answers in an `--out` folder, only for `items` if given, and mention files that no result names."""
     answers, others = Answers(tasks), _result_files(folder)
+    missing: list[str] = []
     with (folder / RESULTS_FILE).open("rb") as file:
         for line in file:
             with suppress(ValueError, KeyError, TypeError, AttributeError):  # another tool may have added the line
                 record = _without_embedding(line)
                 for result in record.get("results") or [record]:
                     for key, names in others.items():
-                        names.discard(result.get(key) or record.get(key, ""))
+                        if (name := result.get(key) or record.get(key)) in names:
+                            names.remove(name)
+                        elif name and key != "annotated" and not (folder / name).exists():
+                            missing.append(name)
                     if not items or "item" not in result or result["item"] in items:
                         answers.add(result)
     answers.print()
+    if missing:
+        files = f"{counted(len(missing), 'file')} of its results, such as {missing[0]}"
+        warn(f"{folder} lacks {files}; to restore them, run without --skip-done")
     for key, names in others.items():
         if names:
             first, noun = folder / min(names), "picture" if key == "annotated" else "file"
@@ -146,7 +153,7 @@ def print_folder_answers(folder: Path, tasks: Sequence[Task], items: Collection[
 
 
 def _result_files(folder: Path) -> dict[str, set[str]]:
-    files = {}
+    files = {key: set[str]() for key, _, _ in _RESULT_FILES}
     for key, subfolder, suffixes in _RESULT_FILES:
         with suppress(OSError):
             names = os.listdir(folder / subfolder)  # noqa: PTH208 - faster

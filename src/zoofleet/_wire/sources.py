@@ -74,6 +74,14 @@ def uri_name(uri: str, item_id: str = "") -> str:
     return f"{location}?{hashlib.sha256(query.encode()).hexdigest()[:_DIGEST_CHARACTERS]}"
 
 
+def shortened(text: str, most: int) -> str:
+    """Return a URI as an id of `most` bytes: one that is too long is cut before its query, and ends with a hash."""
+    if len(text.encode()) <= most:
+        return text
+    digest = hashlib.sha256(text.encode()).hexdigest()[:16]
+    return text.partition("?")[0].encode()[: most - 17].decode(errors="ignore") + "~" + digest
+
+
 def folder_uri(real_path: str) -> str:
     """Return the URI of a local folder, with a final `/`."""
     return file_uri(real_path).removesuffix("/") + "/"

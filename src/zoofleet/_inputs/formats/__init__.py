@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, cast
 from zoofleet._inputs.formats.choices import ChoiceError, Choices
 from zoofleet._inputs.formats.json_files import looks_like_json, read_json, settle_types
 from zoofleet._inputs.formats.parquet import read_parquet
-from zoofleet._inputs.formats.rows import Entries, FormatError, Row, shortened, to_row, with_columns
+from zoofleet._inputs.formats.rows import Entries, FormatError, Row, to_row, with_columns
 from zoofleet._inputs.formats.runs import Fields, RowRun, rows_of, to_runs
 from zoofleet._inputs.formats.table_rows import TableRows, partitions_of, table_root
 from zoofleet._inputs.formats.tables import looks_like_table, read_table
@@ -22,6 +22,7 @@ from zoofleet._inputs.formats.text import decode, parse_lines
 from zoofleet._media.discovery import SHARD_SUFFIXES, TAR_SUFFIXES
 from zoofleet._media.sources import VIDEO_SUFFIXES
 from zoofleet._storage.uris import redacted, shown
+from zoofleet._wire.sources import shortened
 from zoofleet.errors import InvalidArgumentError
 
 if TYPE_CHECKING:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
 import posixpath
 import re
@@ -20,6 +19,7 @@ from zoofleet._inputs.formats.times import parse_time
 from zoofleet._storage.schemes import BUCKETS
 from zoofleet._storage.uris import redacted
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
+from zoofleet._wire.sources import shortened
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
 MAX_URI: Final = 16 * 1024
@@ -142,14 +142,6 @@ def _deadline(value: object) -> Timestamp | None:
 def short(value: object) -> str:
     """Return a value as a message shows it."""
     return repr(value[:80] if isinstance(value, str) else value)[:200]
-
-
-def shortened(text: str, most: int) -> str:
-    """Return a URI as an id of `most` bytes: one that is too long is cut before its query, and ends with a hash."""
-    if len(text.encode()) <= most:
-        return text
-    digest = hashlib.sha256(text.encode()).hexdigest()[:16]
-    return text.partition("?")[0].encode()[: most - 17].decode(errors="ignore") + "~" + digest
 
 
 def resolved(folder: str, path: str) -> str:

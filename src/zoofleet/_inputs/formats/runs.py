@@ -9,8 +9,9 @@ from itertools import groupby, repeat
 from operator import contains
 from typing import Any, Final
 
-from zoofleet._inputs.formats.rows import MAX_URI, Entries, Row, resolved, shortened, to_row
+from zoofleet._inputs.formats.rows import MAX_URI, Entries, Row, resolved, to_row
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
+from zoofleet._wire.sources import shortened
 
 RUN_ROWS: Final = 512
 """Rows that a parser examines at once. An unusual one sends them all through the general rules."""

@@ -1,0 +1,37 @@
+"""Names results as a caller's list has spelled their files, so that its table joins with that list."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from zoofleet._outputs.base import Record
+from zoofleet._portable import slashed
+from zoofleet._runs.inputs import uri_id
+from zoofleet._wire.limits import SEGMENT_ID_BYTES
+from zoofleet._wire.locations import is_uri
+from zoofleet._wire.sources import LocalSources
+
+
+class Spellings:
+    """The paths and URIs of a list. Stored names differ if they were shortened, or are those of an earlier run."""
+
+    def __init__(self, locations: Iterable[str] = ()) -> None:
+        self._texts: dict[str, list[str]] = {}  # by source, and by each name that a result may have
+        sources = LocalSources()
+        for text in dict.fromkeys(locations):
+            if is_uri(text):
+                key, *names = uri_id(text), uri_id(text, SEGMENT_ID_BYTES)
+            else:
+                key, *names = sources.uri(text), text, slashed(Path(text))
+            texts = self._texts.setdefault(key, [])
+            texts.append(text)
+            self._texts.update(dict.fromkeys(names, texts))
+
+    def apply(self, records: Iterable[Record]) -> Iterator[Record]:
+        """Yield each record once per spelling of its file, or unchanged if the list lacks that file."""
+        for record in records:
+            key, source = "video" if record.get("video") else "item", record.get("source", "")
+            # Another folder's file may have the same relative path. Frames have no source.
+            texts = self._texts.get(source if key == "item" and source.startswith("file:") else record[key])
+            yield from (record | {key: text} for text in texts) if texts else [record]

@@ -377,7 +377,7 @@ class WorkerConfig(LimitSettings):
     )
     max_flow_pixels: int = setting(
         1920 * 1088,
-        "Maximum pixels per image for optical flow. Memory grows with the square of the pixel count: 6 GB at the "
+        "Maximum pixels per image for optical flow. Memory grows with the square of the pixel count: 7 GB at the "
         "default, 1920 × 1088.",
         unit="pixels",
         minimum=1,

@@ -344,7 +344,7 @@ class CorrBlock:
         """
         n, c, h, w = features1.shape
         corr = features1.flatten(2).transpose(1, 2) @ features2.flatten(2)  # (N, h*w, h*w)
-        level = (corr / c**0.5).reshape(n * h * w, 1, h, w)
+        level = corr.div_(c**0.5).reshape(n * h * w, 1, h, w)  # in place: it has 4 GB at 1080p
         levels = [level]
         for _ in range(self.num_levels - 1):
             levels.append(F.avg_pool2d(levels[-1], kernel_size=2, stride=2))
@@ -498,8 +498,8 @@ class RAFT(nn.Module):
         if features is None:
             both = self.feature_encoder(torch.cat([image1, image2]))
             features = both[: image1.shape[0]], both[image1.shape[0] :]
-        pyramid = self.corr_block.build_pyramid(*features)
         hidden, context = self._split_context(self.context_encoder(image1))
+        pyramid = self.corr_block.build_pyramid(*features)  # after the encoders have freed their activations
 
         start = _pixel_grid(hidden)  # (1, 2, H/8, W/8)
         coords = start.expand(image1.shape[0], -1, -1, -1)

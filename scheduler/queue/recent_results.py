@@ -59,7 +59,7 @@ class Newest:
         kept = self._kept.pop(lease.tenant, None) or deque()
         self._kept[lease.tenant] = kept  # the last one
         for item, outcome in results:
-            if not outcome.failed and len(item.data) <= _MOST_ITEM_BYTES:
+            if not outcome.failed and len(item.data) <= _MOST_ITEM_BYTES and len(outcome.data) <= _MOST_BYTES:
                 name = f"{time.time_ns() // 1_000_000:013d}-{secrets.token_hex(8)}"
                 kept.append(NewResult(name, lease.job_id, item.data, outcome.data))
                 self._bytes += len(item.data) + len(outcome.data)
@@ -68,7 +68,7 @@ class Newest:
         while self._bytes > _MOST_BYTES:
             self._drop(next(iter(self._kept)))
         if not kept:
-            del self._kept[lease.tenant]
+            self._kept.pop(lease.tenant, None)
 
     def of(self, tenant: str) -> list[NewResult]:
         """Return the results of a tenant, of all where empty, the newest first."""

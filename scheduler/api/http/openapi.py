@@ -123,7 +123,7 @@ def _record() -> _Json:
         "pixels": {"type": "object", "additionalProperties": _INTEGER},
         "label_map": _TEXT | {"description": "A palette PNG as a data URL."},
         "mean_speed": _NUMBER,
-        "flow": _TEXT | {"description": "A .flo file as a data URL."},
+        "flow": _TEXT | {"description": "A .flo or .npy file as a data URL."},
         "image_placement": {"type": "object", "additionalProperties": _list(_INTEGER)},
         "output_tensors": _list(tensor),
     }

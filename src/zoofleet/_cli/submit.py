@@ -258,11 +258,12 @@ def submit(
 def _identity(context: typer.Context) -> RunIdentity:
     given = context.params
     tasks = sorted((name, value) for name, value in given.items() if name not in _NOT_OF_TASKS and value is not None)
+    released = {name: value for name, value in given.items() if (name, value) != ("flow_size", None)}
     return RunIdentity.of(
         given["paths"] or [given["manifest"]],
         given["output_uri"] or given["out"],
         (tasks, Format(given["output_format"]) is Format.DELTA),
-        old_label=digest(Path.cwd(), context.info_name, sorted(given.items())),
+        old_label=digest(Path.cwd(), context.info_name, sorted(released.items())),
     )
 
 

@@ -265,6 +265,7 @@ class VisionCalls(Connection):
         model: str,
         num_flow_updates: int | None = None,
         flow_encoding: FlowEncoding | None = None,
+        flow_size: int | None = None,
         precision: Precision | None = None,
         timeout: float | None = None,
     ) -> Flow:
@@ -276,6 +277,7 @@ class VisionCalls(Connection):
             model: the model's name, such as `raft_small`.
             num_flow_updates: number of times that the model refines the flow, 1 to 32. None for 12.
             flow_encoding: the flow's wire encoding, which sets its precision. None for 16-bit floating point.
+            flow_size: shrink larger images to this shorter side, 128 to 4096 pixels. The flow is then in their pixels.
             precision: the numerical tolerance of the result. None for the server default.
             timeout: seconds to wait for the result at most. None for no limit.
 
@@ -293,9 +295,8 @@ class VisionCalls(Connection):
             DeadlineExceededError: there was no result within `timeout` seconds.
             UnavailableError: the server cannot be reached, or no worker can run the model.
         """
-        return await self._one(
-            EstimateFlow(model, num_flow_updates, flow_encoding, precision=precision), (first, second), Flow, timeout
-        )
+        task = EstimateFlow(model, num_flow_updates, flow_encoding, flow_size, precision=precision)
+        return await self._one(task, (first, second), Flow, timeout)
 
     async def infer(
         self, image: MediaSource | Item, *, model: str, precision: Precision | None = None, timeout: float | None = None

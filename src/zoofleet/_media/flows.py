@@ -12,6 +12,7 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from zoofleet._media.buffers import new_bytes
 from zoofleet.errors import InvalidMediaError
 
 __all__ = [
@@ -24,7 +25,12 @@ __all__ = [
     "encode_flo",
     "encode_float16",
     "encode_kitti_png",
+    "encode_npy",
+    "flo_header",
+    "float16_to_flo",
     "from_kitti",
+    "npy_header",
+    "working_size",
 ]
 
 Float32: TypeAlias = npt.NDArray[np.float32]
@@ -43,13 +49,49 @@ _KITTI_OFFSET: Final = 32768.0
 _KITTI_MAX: Final = 65535.0
 
 
-def encode_float16(flow: Float32) -> bytes:
+def working_size(height: int, width: int, shorter_side: int) -> tuple[int, int]:
+    """Return the (H, W) of an image's flow, given a task's `flow_size` or 0. Images are never enlarged."""
+    scale = shorter_side / min(height, width) if 0 < shorter_side < min(height, width) else 1
+    return round(height * scale), round(width * scale)
+
+
+def encode_float16(flow: Float32, header: bytes = b"") -> bytes:
     """Encode a flow as little-endian halves (H, W, 2). Values beyond what a half holds, 65504, are clipped."""
     half = np.finfo(np.float16)
-    return flow.transpose(1, 2, 0).clip(half.min, half.max).astype("<f2").tobytes()
+    return _interleaved(header, flow.clip(half.min, half.max), "<f2")
 
 
-def decode_float16(data: bytes, width: int, height: int) -> Float32:
+def encode_npy(flow: Float32) -> bytes:
+    """Encode the halves of `encode_float16` as a `.npy` file."""
+    return encode_float16(flow, npy_header(flow.shape[2], flow.shape[1]))
+
+
+def npy_header(width: int, height: int) -> bytes:
+    """Return what precedes the values in a `.npy` file of a flow."""
+    fields = f"{{'descr': '<f2', 'fortran_order': False, 'shape': ({height}, {width}, 2)}}".ljust(117) + "\n"
+    return b"\x93NUMPY\1\0" + struct.pack("<H", len(fields)) + fields.encode()
+
+
+def flo_header(width: int, height: int) -> bytes:
+    """Return what precedes the values in a `.flo` file."""
+    return FLO_MAGIC + struct.pack("<ii", width, height)
+
+
+def float16_to_flo(data: bytes, width: int, height: int) -> bytes:
+    """Widen the halves of `encode_float16` to a `.flo` file."""
+    file, values = new_bytes(flo_header(width, height), 2 * len(data))
+    np.copyto(values.view("<f4"), np.frombuffer(data, "<f2"))
+    return file
+
+
+def _interleaved(header: bytes, flow: Float32, dtype: str) -> bytes:
+    data, values = new_bytes(header, flow.size * np.dtype(dtype).itemsize)
+    pixels = values.view(dtype).reshape(*flow.shape[1:], 2)  # (H, W, 2)
+    pixels[..., 0], pixels[..., 1] = flow
+    return data
+
+
+def decode_float16(data: bytes | memoryview, width: int, height: int) -> Float32:
     """Decode little-endian halves (H, W, 2).
 
     Raises:
@@ -63,7 +105,7 @@ def decode_float16(data: bytes, width: int, height: int) -> Float32:
 def encode_flo(flow: Float32) -> bytes:
     """Encode a flow as a `.flo` file, exactly."""
     _, height, width = flow.shape
-    return FLO_MAGIC + struct.pack("<ii", width, height) + flow.transpose(1, 2, 0).astype("<f4").tobytes()
+    return _interleaved(flo_header(width, height), flow, "<f4")
 
 
 def decode_flo(data: bytes) -> Float32:

@@ -37,8 +37,8 @@ _RECORD: Final = re.compile(
     rb'\{"(item|video)": ?"(?=.*"model": ?").*("task": ?"\w+", ?"duration"|"error": ?\{"type"|"task_digest")'
 )
 _NAMED_FILE: Final = rf'"(?:{_KINDS})/(?:[^"\\]|\\.)+"'.encode()
-_DRAWN: Final = re.compile(r".*?-(\w+)(-\d+)?\.(jpg|png|flo|mp4)", re.DOTALL)
-_NUMBERED: Final = re.compile(r"(\d{6,}|[\w.-]+-\d+)-.*\.(png|flo)")
+_DRAWN: Final = re.compile(r".*?-(\w+)(-\d+)?\.(jpg|png|flo|npy|mp4)", re.DOTALL)
+_NUMBERED: Final = re.compile(r"(\d{6,}|[\w.-]+-\d+)-.*\.(png|flo|npy)")
 _PART: Final = re.compile(r"(part|images|errors)-[\w.-]+\.(parquet|jsonl?)|manifest\.json|_job\.json")
 _SUFFIXES: Final = (".mp4", ".parquet", ".jsonl", ".json", ".csv")
 

@@ -86,7 +86,7 @@ def render_frame(frame: FrameResults, folder: Path, new_file: Callable[[str, str
     """
     record = frame_record(frame, named=bool(frame.video))
     for result, fields in zip(frame.results, record["results"], strict=True):
-        if not isinstance(result.outcome, ZoofleetError) and (name := attachment_name(result.outcome.field)):
+        if not isinstance(result.outcome, ZoofleetError) and (name := attachment_name(result.outcome)):
             fields.update(_save_attachment(result.outcome, new_file(result.model, name[1]), folder))
     return record
 

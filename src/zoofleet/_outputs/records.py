@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from datetime import datetime
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any, Final
 
 import numpy as np
@@ -14,10 +14,12 @@ import numpy as np
 from zoofleet._kinds import KINDS
 from zoofleet._values.columns import json_hint, json_value
 from zoofleet._values.outcomes import OUTCOME_KINDS
+from zoofleet._values.outcomes.flow import Flow, is_npy
 from zoofleet._values.results import Outcome, Result
 from zoofleet._values.stream_records import StreamRecord
 from zoofleet._values.video import FrameResults
 from zoofleet.errors import ZoofleetError
+from zoofleet.v1 import vision_pb2
 
 TYPES_KEY: Final = "_types"
 """In a JSON record, the `json_hint` of each pass-through value that has one."""
@@ -183,16 +185,19 @@ def attachment_of(outcome: Outcome | ZoofleetError) -> tuple[str, str, bytes] | 
     """Return the file that belongs to an outcome: its key in the record, its path with NAME, and its bytes."""
     if isinstance(outcome, ZoofleetError):
         return None
-    encode, name = OUTCOME_KINDS[outcome.field].attachment, attachment_name(outcome.field)
+    encode, name = OUTCOME_KINDS[outcome.field].attachment, attachment_name(outcome)
     return None if encode is None or name is None else (*name, encode(outcome))
 
 
-@cache
-def attachment_name(field: str) -> tuple[str, str] | None:
-    """Return the key and the path of `attachment_of`, for a field of the message `Result`."""
+def attachment_name(result: Outcome | vision_pb2.Result) -> tuple[str, str] | None:
+    """Return the key and the path of `attachment_of`."""
+    field = result.WhichOneof("outcome") if isinstance(result, vision_pb2.Result) else result.field
     if field not in OUTCOME_KINDS or (described := KINDS[OUTCOME_KINDS[field].tasks[0]].attachment) is None:
         return None
     key, folder, suffix = described
+    flow = result.flow if isinstance(result, vision_pb2.Result) else result
+    if isinstance(flow, Flow | vision_pb2.Flow) and is_npy(flow):
+        suffix = "npy"
     return key, f"{folder}/NAME.{suffix}"
 
 

@@ -13,6 +13,7 @@ from zoofleet._portable import shell_word
 from zoofleet._runs import kept_jobs, markers
 from zoofleet._runs.cluster import Cluster
 from zoofleet._runs.collecting import await_output, collect, finish_folder
+from zoofleet._runs.disk_estimate import disk_warning
 from zoofleet._runs.interrupts import cancelled_on_interrupt, interruptible
 from zoofleet._runs.plan import Capabilities, Plan, Resume, make_plan
 from zoofleet._runs.queueing import NotSharedError, QueuedJob, queue_jobs
@@ -34,6 +35,8 @@ def run(cluster: Cluster, request: Request) -> Report:
         ZoofleetError, OSError: the jobs cannot be queued, or their results cannot be read or written.
     """
     submission = prepare(cluster, request)
+    if warning := disk_warning(submission):
+        warn(warning)
     with cluster.connect() as client, cluster.reporting_devices(submission.tasks):
         runner = _Runner(cluster, client, submission)
         print_threshold(submission.video_tasks)

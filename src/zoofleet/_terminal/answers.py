@@ -30,7 +30,7 @@ _BEST_CLASSES: Final = 3
 
 _RESULT_FILES: Final[Sequence[tuple[str, str, str | tuple[str, ...]]]] = (
     ("annotated", "annotated", (".jpg", ".mp4")),
-    *(kind.attachment for kind in KINDS.values() if kind.attachment),
+    *((*kind.attachment[:2], (kind.attachment[2], "npy")) for kind in KINDS.values() if kind.attachment),
 )
 """The key in a record, the subfolder and the suffixes of each kind of file."""
 

@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from zoofleet._catalog import ModelName
+from zoofleet._media.flows import working_size
 from zoofleet._media.video.times import Times
 from zoofleet._values.recordings import describe, frames_in_range, place
 from zoofleet._values.segment_items import sampling_digest, segment_item, window_of
@@ -32,6 +33,9 @@ _TENSOR_FRAMES: Final = 30
 
 _FLOW_BYTES: Final = 8
 """Most bytes of a pixel's flow, in any encoding."""
+
+_HEADER_BYTES: Final = 512
+"""Maximum bytes of the other fields of a frame with a flow."""
 
 _MAX_FRAMES: Final = 32 * SEGMENT_FRAMES
 """Maximum frames of a segment in which tasks take few."""
@@ -179,13 +183,16 @@ def _add_packets(segment: vision_pb2.VideoSegment, packets: Sequence[EncodedPack
 
 def _most(index: VideoIndex, tasks: Iterable[vision_pb2.Task], most_frames: int) -> int:
     """Return the most frames of a segment, whose flows or tensors travel as one result."""
-    kinds = {kind_of(ModelName.parse(task.model)) for task in tasks}
-    if TaskKind.INFER in kinds:
-        most_frames = min(most_frames, _TENSOR_FRAMES)
-    if TaskKind.ESTIMATE_FLOW not in kinds:
-        return most_frames
-    flow_bytes = _FLOW_BYTES * index.codec.width * index.codec.height
-    return max(min(most_frames, SEGMENT_RESULT_BYTES // flow_bytes), 1)
+    for task in tasks:
+        kind, options = kind_of(ModelName.parse(task.model)), task.estimate_flow
+        if kind is TaskKind.INFER:
+            most_frames = min(most_frames, _TENSOR_FRAMES)
+        elif kind is TaskKind.ESTIMATE_FLOW:
+            height, width = working_size(index.codec.height, index.codec.width, options.flow_size)
+            # Other encodings leave room anyway, and resuming needs the segments that earlier releases have cut.
+            header = _HEADER_BYTES if options.flow_encoding == vision_pb2.FLOW_ENCODING_FLO and not index.legacy else 0
+            most_frames = max(min(most_frames, SEGMENT_RESULT_BYTES // (_FLOW_BYTES * height * width + header)), 1)
+    return most_frames
 
 
 class _Sampling:

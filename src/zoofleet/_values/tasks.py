@@ -58,6 +58,8 @@ class FlowEncoding(Enum):
     """Middlebury's .flo file, 8 bytes a pixel: 32-bit floating point, exact."""
     KITTI_PNG = vision_pb2.FLOW_ENCODING_KITTI_PNG
     """KITTI's PNG of 16 bits a channel: steps of 1/64 pixel, up to 512 pixels; compressed, so of varying size."""
+    NPY = vision_pb2.FLOW_ENCODING_NPY
+    """NumPy's .npy file of float16 (H, W, 2). Outputs store it as it is, and all others as .flo files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,12 +249,20 @@ class EstimateFlow(Task):
         model: `builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`, such as `raft_small`.
         num_flow_updates: number of times that the model refines the flow, 1 to 32. None for the server's default, 12.
         flow_encoding: the flow's wire encoding, which sets its precision. None for the server's default, `FLOAT16`.
+        flow_size: shrink larger images to this shorter side, 128 to 4096 pixels. The flow has their size, and its
+            displacements are in their pixels. None for full size.
     """
 
     kind: ClassVar = TaskKind.ESTIMATE_FLOW
 
     num_flow_updates: int | None = None
     flow_encoding: FlowEncoding | None = None
+    flow_size: int | None = None
+
+    def __repr__(self) -> str:
+        # Markers of interrupted runs hash this, so an option that their release lacked shows only if it is set.
+        shown = (each.name for each in fields(self) if each.repr and (each.name != "flow_size" or self.flow_size))
+        return f"{type(self).__qualname__}({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
 
 
 @dataclass(frozen=True, slots=True)

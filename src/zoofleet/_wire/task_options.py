@@ -88,8 +88,11 @@ TASK_OPTIONS: Final = (
            choices=("coco-rle", "png"), default="coco-rle", measured=False),
     Option("num_frames", _CLIP, int, "Frames per clip.", (1, 64), default=16),
     Option("num_flow_updates", _FLOW, int, "Number of optical flow refinement iterations.", (1, 32), default=12),
-    Option("flow_encoding", _FLOW, str, "Wire encoding of flow: flo is exact, kitti-png has steps of 1/64 pixel.",
-           choices=("float16", "flo", "kitti-png"), default="float16", measured=False),
+    Option("flow_encoding", _FLOW, str, "Encoding of flow: flo is exact, kitti-png has steps of 1/64 pixel. Files are "
+           ".flo, except that npy stores float16 in half the space.",
+           choices=("float16", "flo", "kitti-png", "npy"), default="float16", measured=False),
+    Option("flow_size", _FLOW, int, "Shrink larger images to this shorter side. Flow is then in their pixels.",
+           (128, 4096), metavar="PIXELS", measured=False),
 )
 """The fields of the messages in `Task.options`."""
 

@@ -91,6 +91,8 @@ class _FlowEncodingEnumTypeWrapper(enum_type_wrapper._EnumTypeWrapper[_FlowEncod
     """Middlebury's .flo file."""
     FLOW_ENCODING_KITTI_PNG: _FlowEncoding.ValueType  # 3
     """KITTI's 16-bit RGB PNG: 64 steps a pixel, offset 2^15."""
+    FLOW_ENCODING_NPY: _FlowEncoding.ValueType  # 4
+    """NumPy's .npy file with the array of FLOAT16. Outputs store it as it is, and all other encodings as .flo files."""
 
 class FlowEncoding(_FlowEncoding, metaclass=_FlowEncodingEnumTypeWrapper):
     """Encodings of a flow field."""
@@ -103,6 +105,8 @@ FLOW_ENCODING_FLO: FlowEncoding.ValueType  # 2
 """Middlebury's .flo file."""
 FLOW_ENCODING_KITTI_PNG: FlowEncoding.ValueType  # 3
 """KITTI's 16-bit RGB PNG: 64 steps a pixel, offset 2^15."""
+FLOW_ENCODING_NPY: FlowEncoding.ValueType  # 4
+"""NumPy's .npy file with the array of FLOAT16. Outputs store it as it is, and all other encodings as .flo files."""
 
 class _CountEventType:
     ValueType = typing.NewType("ValueType", builtins.int)
@@ -382,19 +386,25 @@ class EstimateFlowOptions(message.Message):
 
     NUM_FLOW_UPDATES_FIELD_NUMBER: builtins.int
     FLOW_ENCODING_FIELD_NUMBER: builtins.int
+    FLOW_SIZE_FIELD_NUMBER: builtins.int
     num_flow_updates: builtins.int
     """Refinements of the flow. 1 to 32; 12 if 0."""
     flow_encoding: FlowEncoding.ValueType
     """The wire encoding of the flow. FLOAT16 if unspecified."""
+    flow_size: builtins.int
+    """Shrinks larger images to this shorter side in pixels, 128 to 4096; full size if 0. The flow then has the size of
+    the shrunk images, and its displacements are in their pixels.
+    """
     def __init__(
         self,
         *,
         num_flow_updates: builtins.int = ...,
         flow_encoding: FlowEncoding.ValueType = ...,
+        flow_size: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["flow_encoding", b"flow_encoding", "num_flow_updates", b"num_flow_updates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["flow_encoding", b"flow_encoding", "flow_size", b"flow_size", "num_flow_updates", b"num_flow_updates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1299,14 +1309,17 @@ class Flow(message.Message):
     HEIGHT_FIELD_NUMBER: builtins.int
     ENCODING_FIELD_NUMBER: builtins.int
     DATA_FIELD_NUMBER: builtins.int
+    MEAN_SPEED_FIELD_NUMBER: builtins.int
     width: builtins.int
-    """Width of the original images in pixels."""
+    """Width of the images in pixels, after `flow_size`."""
     height: builtins.int
-    """Height of the original images in pixels."""
+    """Height of the images in pixels, after `flow_size`."""
     encoding: FlowEncoding.ValueType
     """How `data` is encoded."""
     data: builtins.bytes
     """The encoded field."""
+    mean_speed: builtins.float
+    """The mean length of the encoded displacements. Workers before 0.7 leave it unset."""
     def __init__(
         self,
         *,
@@ -1314,12 +1327,15 @@ class Flow(message.Message):
         height: builtins.int = ...,
         encoding: FlowEncoding.ValueType = ...,
         data: builtins.bytes = ...,
+        mean_speed: builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_mean_speed", b"_mean_speed", "mean_speed", b"mean_speed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["data", b"data", "encoding", b"encoding", "height", b"height", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_mean_speed", b"_mean_speed", "data", b"data", "encoding", b"encoding", "height", b"height", "mean_speed", b"mean_speed", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__mean_speed: _TypeAlias = typing.Literal["mean_speed"]  # noqa: Y015
+    _WhichOneofArgType__mean_speed: _TypeAlias = typing.Literal["_mean_speed", b"_mean_speed"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mean_speed) -> _WhichOneofReturnType__mean_speed | None: ...
 
 @typing.final
 class Tensors(message.Message):

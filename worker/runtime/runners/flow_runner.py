@@ -9,10 +9,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+import numpy as np
 import torch
 from PIL import Image
 from torch import Tensor
 
+from zoofleet._media.flows import working_size
 from zoofleet._media.image.reduction import original_size
 from zoofleet._values.results import Flow, Outcome
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
@@ -34,6 +36,7 @@ _FLOW_BATCH_PIXELS: Final = 500_000
 @dataclass(frozen=True, slots=True)
 class _FlowOptions:
     num_flow_updates: int
+    flow_size: int | None = None
 
 
 class FlowRunner(Runner[_FlowOptions]):
@@ -49,17 +52,32 @@ class FlowRunner(Runner[_FlowOptions]):
         return FrameWindow(2, overlap=1)
 
     def prepare(self, images: Iterable[Image.Image], options: _FlowOptions) -> Prepared:
-        """Pad a pair of images of equal size."""
+        """Shrink and pad a pair of images of equal size."""
         first, second = images
         if first.size != second.size:
             raise InvalidArgumentError(
                 f"a pair of {first.width} x {first.height} and {second.width} x {second.height} pixels; both images "
                 "must have the same size"
             )
-        self._check_size(*original_size(first))
-        pair = self._picture(first), self._picture(second)
+        size = working_size(*original_size(first), options.flow_size or 0)
+        self._check_size(*size)
+        if options.flow_size and size != (first.height, first.width):
+            pair = self._shrunk(first, size), self._shrunk(second, size)
+        else:
+            pair, size = (self._picture(first), self._picture(second)), (first.height, first.width)
         states = tuple(state for image in (first, second) if (state := state_of(image)) is not None)
-        return self._of(pair, (first.height, first.width), options, self._table, states)
+        return self._of(pair, size, options, self._table, states)
+
+    def _shrunk(self, image: Image.Image, size: tuple[int, int]) -> Tensor:
+        """Return `_picture` of an image at a smaller size (H, W)."""
+
+        def made() -> Tensor:
+            shrunk = image.resize(size[::-1], Image.Resampling.BILINEAR)
+            shrunk.info = {}  # or it would share the inputs of the full frame
+            return self._picture(shrunk)
+
+        state = state_of(image)
+        return made() if state is None else state.input((self._preset_key, size), made)
 
     def _made(self, image: Image.Image) -> Tensor:
         return self._padded(self._preset.pixels(image))
@@ -75,7 +93,8 @@ class FlowRunner(Runner[_FlowOptions]):
         if height * width > self._config.max_flow_pixels:
             raise ItemTooLargeError(
                 f"the images have {width} x {height} pixels, which exceeds the limit of {self._config.max_flow_pixels} "
-                "pixels for optical flow (worker setting --max-flow-pixels or ZOOFLEET_MAX_FLOW_PIXELS)"
+                "pixels for optical flow (worker setting --max-flow-pixels or ZOOFLEET_MAX_FLOW_PIXELS); shrink them "
+                "with --flow-size, or flow_size in Python"
             )
 
     def _of(
@@ -87,16 +106,22 @@ class FlowRunner(Runner[_FlowOptions]):
         states: tuple[FrameState, ...] = (),
     ) -> Prepared:
         """Return a pair that has been padded from a size (H, W)."""
-        key = (*pair[0].shape, options.num_flow_updates)
+        key = (*pair[0].shape, options.flow_size or 0, options.num_flow_updates)
         most = min(self._batch_size, max(_FLOW_BATCH_PIXELS // (size[0] * size[1]), 1))
         return Prepared(pair, size, key, most, table=table, states=states)
 
     def _padded(self, image: Tensor) -> Tensor:
         """Repeat the last row and column of an image (3, H, W) up to the sides that RAFT takes: (3, h, w)."""
         height, width = (max(-(-side // _FLOW_STEP) * _FLOW_STEP, _FLOW_MIN_SIDE) for side in image.shape[1:])
-        rows = torch.arange(height).clamp(max=image.shape[1] - 1)
-        columns = torch.arange(width).clamp(max=image.shape[2] - 1)
-        return self._transfer.pinned(image.permute(1, 2, 0)[rows][:, columns].permute(2, 0, 1))
+        pixels = image.numpy().transpose(1, 2, 0)  # (H, W, 3)
+        rows, columns, _ = pixels.shape
+        if (rows, columns) == (height, width):
+            return self._transfer.pinned(image)
+        padded = np.empty((height, width, 3), pixels.dtype)
+        padded[:rows, :columns] = pixels
+        padded[:rows, columns:] = pixels[:, -1:]
+        padded[rows:] = padded[rows - 1]
+        return self._transfer.pinned(torch.from_numpy(padded.transpose(2, 0, 1)))
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Tensor:
         """Return the padded flows."""
@@ -109,7 +134,7 @@ class FlowRunner(Runner[_FlowOptions]):
 
     def _features(self, batch: Sequence[Prepared], pair: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
         """Return the features of both images of each pair, and keep the second's for the stream's next pair."""
-        name = str(self.name)
+        name = f"{self.name} {batch[0].key[-2]}"  # tasks of one model may differ in flow_size
         states = [item.states[place] for place in range(2) for item in batch]
         images = torch.cat(pair)  # (2 * N, 3, h, w)
         # Read once: the batch of the next pairs may run at the same time, and drops what it has used.

@@ -92,7 +92,7 @@ class ResultWriter:
             self.file.hold(render([row]).data)
             return
         self.file.begin()
-        attachment = attachment_name(field)
+        attachment = attachment_name(result)
         picture = None if field == "error" else self._next_picture(result)
         if attachment or picture:
             patterns = ([attachment[1]] if attachment else []) + (["annotated/NAME.jpg"] if picture else [])

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import numpy as np
 from PIL import Image
@@ -21,12 +22,71 @@ from zoofleet.errors import DataLossError, InvalidMediaError
 from zoofleet.v1 import vision_pb2
 
 
+@dataclass(frozen=True, slots=True)
+class _Encoded:
+    """The fields of the message `Flow`."""
+
+    width: int
+    height: int
+    encoding: int
+    data: bytes
+    mean_speed: float | None = None
+
+    def is_whole(self) -> bool:
+        """Return True if `decode` is sure to succeed."""
+        if self.encoding not in _RAW_ENCODINGS or not self.width * self.height:
+            return False
+        header_of, pixel_bytes = _RAW_ENCODINGS[self.encoding]
+        size = pixel_bytes * self.width * self.height
+        if len(self.data) < size:
+            return False
+        return self.data[: len(self.data) - size] == header_of(self.width, self.height)
+
+    def decode(self) -> Float32:
+        data, size = self.data, (self.width, self.height)
+        try:
+            if self.encoding == vision_pb2.FLOW_ENCODING_FLO:
+                flow = flows.decode_flo(data)
+            elif self.encoding == vision_pb2.FLOW_ENCODING_KITTI_PNG:
+                flow = flows.decode_kitti_png(data, *size)
+            elif self.encoding == vision_pb2.FLOW_ENCODING_FLOAT16:
+                flow = flows.decode_float16(data, *size)
+            elif self.encoding == vision_pb2.FLOW_ENCODING_NPY:
+                start = len(header) if data.startswith(header := flows.npy_header(*size)) else len(data)
+                flow = flows.decode_float16(memoryview(data)[start:], *size)
+            else:
+                raise DataLossError(f"a flow in the encoding {self.encoding}, which this version does not know")
+        except InvalidMediaError as error:
+            raise DataLossError(str(error)) from None
+        if flow.shape != (2, self.height, self.width):
+            raise DataLossError(f"a flow of shape {flow.shape} is not {self.width} x {self.height} pixels")
+        return flow
+
+
+class _Lazy(Viewable):
+    """Decodes a received flow on its first use. Rows and files need only its bytes."""
+
+    __slots__ = ("_encoded",)
+
+    _encoded: _Encoded | None
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            if name == "_encoded":
+                return None
+            if name == "flow" and self._encoded is not None:
+                object.__setattr__(self, name, self._encoded.decode())
+            return object.__getattribute__(self, name)
+
+
 @dataclass(frozen=True, slots=True, eq=False)
-class Flow(Viewable):
+class Flow(_Lazy):
     """The displacement of each pixel from the first image to the second.
 
     Attributes:
-        flow: float32 (2, H, W), the horizontal, then the vertical displacement in pixels.
+        flow: float32 (2, H, W), the horizontal, then the vertical displacement in pixels. With `flow_size`, the size
+            and the pixels are those of the shrunk images.
     """
 
     field: ClassVar = "flow"
@@ -38,7 +98,9 @@ class Flow(Viewable):
     ) -> vision_pb2.Flow:
         """Return the message of the same name, in the given encoding. Values that it cannot hold are clipped."""
         _, height, width = self.flow.shape
-        return vision_pb2.Flow(width=width, height=height, encoding=encoding, data=_FLOW_ENCODERS[encoding](self.flow))
+        data = _FLOW_ENCODERS[encoding](self.flow)
+        speed = _mean_speed(_Encoded(width, height, encoding, data).decode()) if self.flow.size else None
+        return vision_pb2.Flow(width=width, height=height, encoding=encoding, data=data, mean_speed=speed)
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.Flow) -> Flow:
@@ -47,20 +109,11 @@ class Flow(Viewable):
         Raises:
             DataLossError: the data are not a flow of the stated size and encoding.
         """
-        try:
-            if proto.encoding == vision_pb2.FLOW_ENCODING_FLO:
-                flow = flows.decode_flo(proto.data)
-            elif proto.encoding == vision_pb2.FLOW_ENCODING_KITTI_PNG:
-                flow = flows.decode_kitti_png(proto.data, proto.width, proto.height)
-            elif proto.encoding == vision_pb2.FLOW_ENCODING_FLOAT16:
-                flow = flows.decode_float16(proto.data, proto.width, proto.height)
-            else:
-                raise DataLossError(f"a flow in the encoding {proto.encoding}, which this version does not know")
-        except InvalidMediaError as error:
-            raise DataLossError(str(error)) from None
-        if flow.shape != (2, proto.height, proto.width):
-            raise DataLossError(f"a flow of shape {flow.shape} is not {proto.width} x {proto.height} pixels")
-        return cls(flow)
+        speed = proto.mean_speed if proto.HasField("mean_speed") else None
+        encoded = _Encoded(proto.width, proto.height, proto.encoding, proto.data, speed)
+        flow = object.__new__(cls) if encoded.is_whole() else cls(encoded.decode())
+        object.__setattr__(flow, "_encoded", encoded)
+        return flow
 
     def _table(self) -> dict[str, Any]:
         y, x = np.indices(self.flow.shape[1:], np.int32).reshape(2, -1)
@@ -79,16 +132,42 @@ _FLOW_ENCODERS: Final = {
     vision_pb2.FLOW_ENCODING_FLOAT16: flows.encode_float16,
     vision_pb2.FLOW_ENCODING_FLO: flows.encode_flo,
     vision_pb2.FLOW_ENCODING_KITTI_PNG: flows.encode_kitti_png,
+    vision_pb2.FLOW_ENCODING_NPY: flows.encode_npy,
 }
+
+_RAW_ENCODINGS: Final[dict[int, tuple[Callable[[int, int], bytes], int]]] = {
+    vision_pb2.FLOW_ENCODING_FLOAT16: (lambda _width, _height: b"", 4),
+    vision_pb2.FLOW_ENCODING_FLO: (flows.flo_header, 8),
+    vision_pb2.FLOW_ENCODING_NPY: (flows.npy_header, 4),
+}
+"""The header and the bytes per pixel."""
+
+
+def is_npy(flow: Flow | vision_pb2.Flow) -> bool:
+    """Return whether a flow's file is `.npy` instead of `.flo`."""
+    encoded = flow._encoded if isinstance(flow, Flow) else flow
+    return encoded is not None and encoded.encoding == vision_pb2.FLOW_ENCODING_NPY
+
+
+def _file(outcome: Flow) -> bytes:
+    encoded = outcome._encoded
+    if encoded is None or encoded.encoding == vision_pb2.FLOW_ENCODING_KITTI_PNG:
+        return flows.encode_flo(outcome.flow)
+    if encoded.encoding == vision_pb2.FLOW_ENCODING_FLOAT16:
+        return flows.float16_to_flo(encoded.data, encoded.width, encoded.height)
+    return encoded.data
+
+
+def _mean_speed(flow: Float32) -> float:
+    return float(np.hypot(*flow).mean())
 
 
 def _record(outcome: Flow) -> dict[str, Any]:
-    speed = np.hypot(*outcome.flow)
-    return {
-        "task": "estimate_flow",
-        "image_size": outcome.flow.shape[1:],
-        "mean_speed": round(float(speed.mean()), 4),
-    }
+    if (encoded := outcome._encoded) is None or encoded.mean_speed is None:
+        size, speed = outcome.flow.shape[1:], _mean_speed(outcome.flow)
+    else:
+        size, speed = (encoded.height, encoded.width), encoded.mean_speed
+    return {"task": "estimate_flow", "image_size": size, "mean_speed": round(speed, 4)}
 
 
 KIND: Final = OutcomeKind(
@@ -98,5 +177,5 @@ KIND: Final = OutcomeKind(
     _record,
     lambda _: "optical flow",
     encode=lambda outcome, task: outcome.to_proto(task.estimate_flow.flow_encoding),
-    attachment=lambda outcome: flows.encode_flo(outcome.flow),
+    attachment=_file,
 )

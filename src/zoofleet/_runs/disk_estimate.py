@@ -1,0 +1,79 @@
+"""Warns before a job whose flows will evidently not fit the local disk."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from PIL import Image
+
+from zoofleet import EstimateFlow, FlowEncoding, Task, VideoTask
+from zoofleet._catalog import ModelName
+from zoofleet._media.flows import working_size
+from zoofleet._portable import path_of
+from zoofleet._runs.submission import Submission
+from zoofleet._wire.kinds import TaskKind, kind_of
+from zoofleet._wire.locations import is_uri
+
+_SAMPLED_FILES: Final = 32
+
+
+def disk_warning(submission: Submission) -> str:
+    """Return a warning if the flows of the local inputs need more than the free space at a local destination."""
+    tasks = [each for each in submission.video_tasks if _is_flow(each.task)]
+    output = submission.destination.output
+    location = path_of(output.uri) if output else str(submission.destination.folder)
+    if not tasks or is_uri(location) or submission.has_time_range or (submission.detach and not output):
+        return ""
+    videos, pairs = list(submission.files.videos), [files[0] for files in submission.files.items.values()]
+    if submission.manifest is not None and submission.files.manifest_has_videos:
+        videos = [path_of(submission.manifest.uri)]
+    size = sum(_total(videos, partial(_of_video, each)) + _total(pairs, partial(_of_pair, each.task)) for each in tasks)
+    folder = Path(location).absolute()
+    with suppress(OSError, StopIteration):
+        disk = shutil.disk_usage(next(filter(Path.exists, (folder, *folder.parents))))
+        if disk.total and size > disk.free:  # some network file systems report no size
+            return (
+                f"the flows of all inputs take about {size / 1e9:,.1f} GB, but {location} has {disk.free / 1e9:,.1f} "
+                "GB free; reduce them with --flow-size, --flow-encoding npy or --frame-step"
+            )
+    return ""
+
+
+def _is_flow(task: Task) -> bool:
+    return (task.kind or kind_of(ModelName.parse(task.model))) is TaskKind.ESTIMATE_FLOW
+
+
+def _total(paths: Sequence[str], size_of: Callable[[str], float]) -> float:
+    """Extrapolate from a sample. Remote and unreadable files count as empty."""
+    sample, size = paths[:: len(paths) // _SAMPLED_FILES + 1], 0.0
+    for path in sample:
+        with suppress(Exception):  # the job reports what is wrong with a file
+            size += size_of(path) if Path(path).is_file() else 0
+    return size * len(paths) / max(len(sample), 1)
+
+
+def _of_pair(task: Task, path: str) -> float:
+    with Image.open(path) as image:
+        return _of_flow(task, image.height, image.width)
+
+
+def _of_video(task: VideoTask, path: str) -> float:
+    from zoofleet._media.video.cutting import read_index
+
+    with Path(path).open("rb") as file:
+        index = read_index(file, stream=task.video_stream)
+    count = float(index.is_key.sum()) if task.key_frames else len(index) / task.frame_step
+    if task.frames_per_second:
+        count = min(count, task.frames_per_second * float(index.seconds[-1]))
+    return max(count - 1, 0) * _of_flow(task.task, index.codec.height, index.codec.width)
+
+
+def _of_flow(task: Task, height: int, width: int) -> int:
+    options = task if isinstance(task, EstimateFlow) else EstimateFlow(task.model)
+    height, width = working_size(height, width, options.flow_size or 0)
+    return height * width * (4 if options.flow_encoding is FlowEncoding.NPY else 8)

@@ -7,8 +7,8 @@
 #include "paste_masks.h"
 
 #include <algorithm>
+#include <cmath>
 #include <cstdint>
-#include <utility>
 #include <vector>
 
 #include "parallel.h"
@@ -28,6 +28,7 @@ class Paster {
     explicit Paster(const zoofleet_paste_params& params) : p_(params) {}
 
     std::vector<uint8_t> operator()(const float* mask, const int64_t* extent) {
+        encoder_ = RunEncoder();
         const Stretch across = make_stretch(extent[0], extent[2], p_.width, p_.side);
         const Stretch down = make_stretch(extent[1], extent[3], p_.height, p_.side);
         if (down.begin < down.end) {
@@ -35,8 +36,10 @@ class Paster {
             for (int64_t x = across.begin; x < across.end; ++x) column(x, locate(across, x), down);
             if (encoder_.inside() && across.end < p_.width) encoder_.toggle(across.end * p_.height);
         }
-        return std::exchange(encoder_, RunEncoder()).finish(p_.height * p_.width);
+        return encoder_.finish(p_.height * p_.width);
     }
+
+    int64_t last_area() const { return encoder_.area(); }
 
   private:
     // lines_ (side + 3, rows): the mask's columns between zeros, stretched over the rows of the box.
@@ -58,15 +61,12 @@ class Paster {
     }
 
     void column(int64_t x, const Between& between, const Stretch& down) {
-        const int64_t rows = down.end - down.begin, top = x * p_.height;
-        if (encoder_.inside() && down.begin > 0) encoder_.toggle(top);
+        const int64_t rows = down.end - down.begin;
         uint8_t* bits = bits_.data() + 1;
-        bits[-1] = encoder_.inside();
         const float* low = lines_.data() + between.low * rows;
         above(low, low + rows, between.low_weight, between.high_weight, static_cast<float>(p_.threshold),
               rows, bits);
-        visit_changes(bits, rows, [&](int64_t y) { encoder_.toggle(top + down.begin + y); });
-        if (encoder_.inside() && down.end < p_.height) encoder_.toggle(top + down.end);
+        put_column(encoder_, bits, x, down.begin, down.end, p_.height);
     }
 
     const zoofleet_paste_params& p_;
@@ -74,6 +74,17 @@ class Paster {
     std::vector<float> lines_, zeros_;
     std::vector<uint8_t> bits_;
 };
+
+// What `pasted_extents` computes in models/ops/_masks.py.
+void extent_of(const float* box, int64_t side, int64_t* extent) {
+    const auto whole = [](float x) { return std::fabs(x) < 0x1p63f ? static_cast<int64_t>(x) : INT64_MIN; };
+    const auto growth = static_cast<float>(0.5 * static_cast<double>(side + 2) / static_cast<double>(side));
+    for (int axis = 0; axis < 2; ++axis) {
+        const float center = (box[axis] + box[axis + 2]) * 0.5f, half = (box[axis + 2] - box[axis]) * growth;
+        extent[axis] = whole(center - half);
+        extent[axis + 2] = whole(center + half);
+    }
+}
 
 }  // namespace
 }  // namespace zoofleet
@@ -88,6 +99,36 @@ int32_t zoofleet_paste_masks_to_rle(const zoofleet_paste_params* params, const f
             zoofleet::Paster paste(*params);
             for (int64_t i = begin; i < end; ++i) {
                 encoded[i] = paste(masks + i * params->side * params->side, extents + 4 * i);
+            }
+        });
+        return zoofleet::store(encoded, counts, capacity, offsets);
+    });
+}
+
+int32_t zoofleet_paste_batch_to_rle(int64_t count, int64_t side, const float* masks, const float* boxes,
+                                    const int64_t* sizes, int64_t* areas, int32_t threads, uint8_t* counts,
+                                    int64_t capacity, int64_t* offsets) {
+    const auto params_of = [&](int64_t i) {
+        return zoofleet_paste_params{1, side, sizes[2 * i], sizes[2 * i + 1], 0.5};
+    };
+    if (count < 0 || capacity < 0) return ZOOFLEET_INVALID_ARGUMENT;
+    for (int64_t i = 0; i < count; ++i) {
+        if (!zoofleet::valid(params_of(i))) return ZOOFLEET_INVALID_ARGUMENT;
+    }
+    return zoofleet::guarded([&]() -> int32_t {
+        std::vector<std::vector<uint8_t>> encoded(static_cast<std::size_t>(count));
+        zoofleet::parallel_for(threads, count, [&](int64_t begin, int64_t end) {
+            zoofleet_paste_params params{};
+            zoofleet::Paster paste(params);  // it keeps a reference
+            for (int64_t i = begin; i < end; ++i) {
+                params = params_of(i);
+                const float* mask = masks + i * side * side;
+                int64_t extent[4] = {-1, -1, -1, -1};  // outside the image
+                if (std::all_of(mask, mask + side * side, [](float x) { return std::isfinite(x); })) {
+                    zoofleet::extent_of(boxes + 4 * i, side, extent);
+                }
+                encoded[i] = paste(mask, extent);
+                areas[i] = paste.last_area();
             }
         });
         return zoofleet::store(encoded, counts, capacity, offsets);

@@ -1,4 +1,4 @@
-// COCO's compressed run lengths: what rle.cpp and paste_masks.cpp write.
+// COCO's compressed run lengths: what the kernels for masks write.
 
 #ifndef ZOOFLEET_RLE_H_
 #define ZOOFLEET_RLE_H_
@@ -27,6 +27,8 @@ class RunEncoder {
     }
     // Whether the pixel before the next toggle is 1.
     bool inside() const { return runs_ % 2 == 1; }
+    // The pixels that are 1, after `finish`.
+    int64_t area() const { return area_; }
 
   private:
     // From the fourth run on, what is stored is the difference to the run two before, in groups of 5 bits
@@ -34,6 +36,7 @@ class RunEncoder {
     void put(int64_t run) {
         int64_t number = runs_ > 2 ? run - before_[runs_ % 2] : run;
         before_[runs_ % 2] = run;
+        if (inside()) area_ += run;
         ++runs_;
         bool more = true;
         while (more) {
@@ -46,7 +49,7 @@ class RunEncoder {
 
     std::vector<uint8_t> counts_;
     int64_t before_[2] = {0, 0};
-    int64_t last_ = 0, runs_ = 0;
+    int64_t last_ = 0, runs_ = 0, area_ = 0;
 };
 
 // Calls changed(i) for each i in [0, count) at which values[i] != values[i - 1]; values[-1] must be there.
@@ -65,6 +68,16 @@ inline void visit_changes(const uint8_t* values, int64_t count, const Changed& c
     for (; i < count; ++i) {
         if (values[i] != values[i - 1]) changed(i);
     }
+}
+
+// Writes column x of a box, given the bits of its rows [begin, end). It overwrites bits[-1].
+inline void put_column(RunEncoder& encoder, uint8_t* bits, int64_t x, int64_t begin, int64_t end,
+                       int64_t height) {
+    const int64_t top = x * height;
+    if (encoder.inside() && begin > 0) encoder.toggle(top);
+    bits[-1] = encoder.inside();
+    visit_changes(bits, end - begin, [&](int64_t y) { encoder.toggle(top + begin + y); });
+    if (encoder.inside() && end < height) encoder.toggle(top + end);
 }
 
 // Fills offsets (encoded.size() + 1), and counts where `capacity` suffices for all of it.

@@ -102,6 +102,11 @@ typedef struct {
     int64_t fill;    // the level of the padding
 } zoofleet_resize_job;
 
+// The masks of a batch whose prototypes are (images, channels, height, width).
+typedef struct {
+    int64_t masks, images, channels, height, width;
+} zoofleet_prototype_params;
+
 // An 8-bit 4:2:0 frame of even size: the planes Y, U and V without padding, and FFmpeg's 16-bit coefficients.
 typedef struct {
     const uint8_t* planes;
@@ -194,7 +199,7 @@ ZOOFLEET_API int32_t zoofleet_conv_pack(const zoofleet_conv_params* params, cons
 ZOOFLEET_API int32_t zoofleet_conv(const zoofleet_conv_params* params, const float* input,
                                    const float* packed, int32_t threads, float* output);
 
-// The next two functions write COCO's compressed run lengths (`counts` of pycocotools) of several masks, one
+// The next four functions write COCO's compressed run lengths (`counts` of pycocotools) of several masks, one
 // after the other: those of mask i are counts[offsets[i]] to counts[offsets[i + 1]]. `capacity` is the size
 // of counts in bytes. Where the last of the offsets is above it, nothing is written to counts, and the call
 // is to be repeated with a capacity of so many bytes.
@@ -208,6 +213,25 @@ ZOOFLEET_API int32_t zoofleet_conv(const zoofleet_conv_params* params, const flo
 ZOOFLEET_API int32_t zoofleet_paste_masks_to_rle(const zoofleet_paste_params* params, const float* masks,
                                                  const int64_t* extents, int32_t threads, uint8_t* counts,
                                                  int64_t capacity, int64_t* offsets);
+
+// The same at the threshold 0.5, for masks (count, side, side) over boxes (count, 4) in images of different
+// heights and widths, sizes (count, 2). areas (count) gets the number of pixels of each mask.
+ZOOFLEET_API int32_t zoofleet_paste_batch_to_rle(int64_t count, int64_t side, const float* masks,
+                                                 const float* boxes, const int64_t* sizes, int64_t* areas,
+                                                 int32_t threads, uint8_t* counts, int64_t capacity,
+                                                 int64_t* offsets);
+
+// Run lengths and areas (masks) of where weighted sums of prototypes are positive within boxes.
+//
+// sizes (images, 2): height and width; edges (images, 4): the box, in cells, that is stretched bilinearly
+// over the image. images (masks): the image of each mask; coefficients (masks, channels); boxes (masks, 4),
+// in pixels and not NaN.
+ZOOFLEET_API int32_t zoofleet_prototype_masks_to_rle(const zoofleet_prototype_params* params,
+                                                     const float* prototypes, const int64_t* sizes,
+                                                     const double* edges, const int64_t* images,
+                                                     const float* coefficients, const float* boxes,
+                                                     int64_t* areas, int32_t threads, uint8_t* counts,
+                                                     int64_t capacity, int64_t* offsets);
 
 // Run lengths of `count` masks whose runs, of zeros and ones in turn and beginning with zeros, are given by
 // where they end: ends holds runs[0] positions of the first mask, then runs[1] of the second, and so on. The
@@ -245,6 +269,16 @@ ZOOFLEET_API int32_t zoofleet_bilinear_opencv(const zoofleet_bilinear_params* pa
 // `bytes` like the second. The strides are not used.
 ZOOFLEET_API int32_t zoofleet_bilinear_yuv(const zoofleet_bilinear_params* params,
                                            const zoofleet_yuv_image* image, float* floats, uint8_t* bytes);
+
+// Compresses label maps to zlib streams of their unfiltered PNG scanlines. data, capacity and offsets are
+// used as for run lengths.
+//
+// maps (count, 3): where each begins in labels (label_count), its height and its width. pixel_counts
+// (count, 256) gets the pixels of each label, and class_counts (count) the highest label plus 1.
+ZOOFLEET_API int32_t zoofleet_compress_label_maps(const uint8_t* labels, int64_t label_count,
+                                                  const int64_t* maps, int64_t count, int64_t* pixel_counts,
+                                                  int64_t* class_counts, uint8_t* data, int64_t capacity,
+                                                  int64_t* offsets);
 
 // Reads the headers of `count` untrusted files. A file that is not an ordinary JPEG gets the height 0.
 ZOOFLEET_API void zoofleet_jpeg_headers(const char* const* files, const int64_t* sizes, int64_t count,

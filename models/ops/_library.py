@@ -22,6 +22,7 @@ __all__ = [
     "CorrelationParams",
     "Cuda",
     "PasteParams",
+    "PrototypeParams",
     "ResizeAxis",
     "ResizeParams",
     "ResizeTaps",
@@ -73,6 +74,12 @@ class PasteParams(ctypes.Structure):
         ("width", c_int64),
         ("threshold", c_double),
     )
+
+
+class PrototypeParams(ctypes.Structure):
+    """The C structure `zoofleet_prototype_params`."""
+
+    _fields_ = tuple((name, c_int64) for name in ("masks", "images", "channels", "height", "width"))
 
 
 class CorrelationParams(ctypes.Structure):
@@ -208,6 +215,9 @@ _SIGNATURES: Final = {
     "zoofleet_roi_align": (c_int32, (_PARAMS, c_void_p, c_void_p, c_int32, c_void_p)),
     "zoofleet_roi_align_backward": (c_int32, (_PARAMS, c_void_p, c_void_p, c_int32, c_void_p)),
     "zoofleet_paste_masks_to_rle": (c_int32, (*_PASTE, *_ENCODED)),
+    "zoofleet_paste_batch_to_rle": (c_int32, (c_int64, c_int64, *[c_void_p] * 4, *_ENCODED)),
+    "zoofleet_prototype_masks_to_rle": (c_int32, (ctypes.POINTER(PrototypeParams), *[c_void_p] * 7, *_ENCODED)),
+    "zoofleet_compress_label_maps": (c_int32, (*[c_void_p, c_int64] * 2, *[c_void_p] * 3, c_int64, c_void_p)),
     "zoofleet_correlation_lookup": (c_int32, (*_CORRELATION, c_int32, c_void_p)),
     "zoofleet_correlation_lookup_backward": (c_int32, (*_CORRELATION, c_void_p, c_int32, *_GRADIENTS)),
     "zoofleet_resize_normalize": (c_int32, (*_RESIZE, c_int32, c_void_p)),

@@ -16,7 +16,15 @@ from torch.nn import functional
 
 from zoofleet._media import rle
 
-__all__ = ["correlation_lookup", "nms", "paste_masks_to_rle", "resize", "roi_align", "upsampled_argmax"]
+__all__ = [
+    "correlation_lookup",
+    "nms",
+    "paste_masks_to_rle",
+    "prototype_mask",
+    "resize",
+    "roi_align",
+    "upsampled_argmax",
+]
 
 
 def nms(boxes: Tensor, scores: Tensor, iou_threshold: float, idxs: Tensor | None = None) -> Tensor:
@@ -123,6 +131,27 @@ def _stretched(low: Tensor, high: Tensor, length: int, side: int) -> dict[int, l
         weights = [_float32(1 - abs(_float32(source - sample))) for sample in range(1, side + 1)]
         pixels[pixel] = [(i, weight) for i, weight in enumerate(weights) if weight > 0]
     return pixels
+
+
+def prototype_mask(
+    prototypes: Tensor, size: tuple[int, int], edges: Sequence[float], coefficients: Tensor, box: Sequence[float]
+) -> Tensor:
+    """Return the logits (H, W) of one mask of `prototype_masks`, with -1 outside its box."""
+    factor = next((each for each in (1, 2) if all((edge * each).is_integer() for edge in edges)), 4)
+    logits: Tensor = torch.tensordot(coefficients, prototypes, 1)
+    for (start, end), length in zip((edges[1::2], edges[::2]), size, strict=True):
+        content = _sampled(logits, max(round((end - start) * factor), 1), start, 1 / factor)
+        logits = _sampled(content, length, 0, len(content) / length).T
+    y, x = torch.arange(size[0])[:, None], torch.arange(size[1])
+    return logits.where((x >= box[0]) & (y >= box[1]) & (x < box[2]) & (y < box[3]), -1)
+
+
+def _sampled(values: Tensor, pixels: int, origin: float, step: float) -> Tensor:
+    """Interpolate rows at the centers of pixels that are `step` rows high. Pixel 0 begins at row `origin`."""
+    positions = (origin + (torch.arange(pixels) + 0.5) * step - 0.5).clamp(0, len(values) - 1)
+    below = positions.long()
+    above = (below + 1).clamp(max=len(values) - 1)
+    return values.index_select(0, below).lerp_(values.index_select(0, above), (positions - below)[:, None])
 
 
 def resize(image: Tensor, size: tuple[int, int], bicubic: bool) -> Tensor:

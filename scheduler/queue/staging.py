@@ -53,7 +53,10 @@ class Staging:
         require_shared(self._storage, self._job)
         if files:
             self._storage.write(self._prefix + stage + _FILES, "\n".join(files).encode())
-            with in_parallel(lambda file: self._storage.write(f"{self._folder}/{file.name}", file.data)) as write:
+            with (
+                self._storage.writing(self._folder) as put,
+                in_parallel(lambda file: put(file.name, file.data)) as write,
+            ):
                 for name, data in files.items():
                     write(File(name, data))
         self._storage.write(self._prefix + stage, part)

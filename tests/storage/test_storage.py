@@ -306,3 +306,16 @@ def test_a_listing_does_not_end_early_if_its_folder_is_swapped(tmp_path):
     top.mkdir()
     with pytest.raises(UnavailableError, match="unmounted"):
         next(listing)
+
+
+def test_many_files_are_written_by_the_rules_for_one(tmp_path: Path) -> None:
+    (allowed := tmp_path / "allowed").mkdir()
+    (allowed / "link").symlink_to(tmp_path)
+    with Storage([allowed.as_uri()]).writing(allowed.as_uri()) as write:
+        for path in ("a/1.png", "a/2.png", "b/c/3%20.png"):
+            write(path, path.encode())
+        for path in ("link/4.png", "../4.png", "a/..%2F..%2F4.png"):
+            with pytest.raises(PermissionDeniedError):
+                write(path, b"")
+    written = {each.name: each.read_text() for each in tmp_path.rglob("*") if each.is_file()}
+    assert written == {"1.png": "a/1.png", "2.png": "a/2.png", "3 .png": "b/c/3%20.png"}

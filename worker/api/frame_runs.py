@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Sequence
 
-from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.outcomes.batch import Outcomes
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.items import Item
@@ -31,9 +31,8 @@ class FrameRuns:
     def __init__(self, pipeline: Pipeline, task: VisionTask, deadline: int | None) -> None:
         self._pipeline = pipeline
         self._task = task
-        self._spec = Spec(
-            task.model, task.options, task.precision, task.bulk, deadline, encode_batch=self._encode_batch
-        )
+        encode_batch = None if task.has_png_masks else self._encode_batch
+        self._spec = Spec(task.model, task.options, task.precision, task.bulk, deadline, encode_batch=encode_batch)
         self._run: list[tuple[_FrameWork, Item]] = []
         self._posted: deque[_FrameWork] = deque()
 
@@ -65,7 +64,7 @@ class FrameRuns:
             work = self._posted.pop()
             (work.task or work).cancel()
 
-    def _encode_batch(self, works: Sequence[_FrameWork], outcomes: OutcomeBatch) -> list[vision_pb2.Result]:
+    def _encode_batch(self, works: Sequence[_FrameWork], outcomes: Outcomes) -> list[vision_pb2.Result]:
         results = list(map(vision_pb2.Result.FromString, self._task.results(works, outcomes).serialized()))
         for work, result in zip(works, results, strict=True):
             result.item_id = work.item_id

@@ -136,10 +136,14 @@ class WorkerInference(InferenceService):
         """
         task = request.task
         spec = Spec(task.model, task.options, task.precision, task.bulk, request.deadline)
+        counted: set[int] = set()  # after an error, the pipeline finishes the items of a batch again
 
-        def keep(outcome: Outcome | ZoofleetError, precision: Precision) -> tuple[Outcome | ZoofleetError, Precision]:
+        def keep(
+            position: int, outcome: Outcome | ZoofleetError, precision: Precision
+        ) -> tuple[Outcome | ZoofleetError, Precision]:
             if not isinstance(outcome, ZoofleetError) and (size := _size(outcome)):
-                held.bytes += size
+                held.bytes += 0 if position in counted else size
+                counted.add(position)
                 check_size(held.bytes)
                 if sum(each.bytes for each in tuple(self._results)) > _MAX_RESULT_BYTES:
                     raise ResourceExhaustedError("the worker's result buffer is full", retry_after=1.0)
@@ -147,8 +151,8 @@ class WorkerInference(InferenceService):
 
         running = []
         try:
-            for item in request.items:
-                work = functools.partial(self._pipeline.run, spec, item, keep)
+            for position, item in enumerate(request.items):
+                work = functools.partial(self._pipeline.run, spec, item, functools.partial(keep, position))
                 running.append(await self._pipeline.start(work, bulk=task.bulk))
             answers = await asyncio.gather(*running)
         finally:

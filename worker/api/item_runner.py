@@ -14,10 +14,11 @@ from google.rpc import code_pb2
 
 from zoofleet._serving.faults import fault
 from zoofleet._storage.calls import in_thread
-from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.outcomes.batch import Outcomes
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.deadlines import deadline_of
+from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, item_too_large
 from zoofleet._wire.splice import string_field
 from zoofleet._wire.tracing import is_traced, trace_of
@@ -129,10 +130,12 @@ class ItemRunner:
         self._on_result = on_result
         self._fetch_timeout = fetch_timeout
         self._as_rows = as_rows
-        self._spec = Spec(task.model, task.options, task.precision, task.bulk, encode_batch=self._encode_batch)
+        encode_batch = None if task.has_png_masks else self._encode_batch
+        self._spec = Spec(task.model, task.options, task.precision, task.bulk, encode_batch=encode_batch)
         self._media_count = task.kind.media_count
         self._takes_runs = task.subimages is None and not task.message.HasField("video")
-        is_large = not self._takes_runs or task.has_large_results
+        # A range holds the encoded label maps of a whole part anyway, and images of mixed sizes need many to batch.
+        is_large = not self._takes_runs or (task.has_large_results and not (as_rows and task.kind is TaskKind.SEGMENT))
         self.stream_items = config.resolved_stream_items(large_results=is_large)
         """The maximum items that the caller should have in flight."""
         self.run_items = config.resolved_run_items(large_results=is_large) if task.bulk else 1
@@ -254,7 +257,7 @@ class ItemRunner:
         elif len(self._downloaded) == 1:
             asyncio.get_running_loop().call_later(_GATHER_SECONDS, self._post_downloaded)
 
-    def _encode_batch(self, works: Sequence[_Pending], outcomes: OutcomeBatch) -> Sequence[Any]:
+    def _encode_batch(self, works: Sequence[_Pending], outcomes: Outcomes) -> Sequence[Any]:
         batch = self._task.results(works, outcomes)
         if self._as_rows:
             return [(batch, row) for row in range(len(works))]

@@ -11,7 +11,7 @@ from typing import Any
 
 from zoofleet._catalog import ModelName
 from zoofleet._values.outcomes import OUTCOME_KINDS
-from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.outcomes.batch import Outcomes
 from zoofleet._values.result_batch import ResultBatch, success
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
@@ -70,6 +70,11 @@ class VisionTask:
         """Whether the result for one image may take megabytes."""
         return self.subimages is not None or self.kind not in (TaskKind.CLASSIFY, TaskKind.DETECT)
 
+    @property
+    def has_png_masks(self) -> bool:
+        """Whether each result needs `result`, because `results` writes masks only as run lengths."""
+        return self.message.detect.mask_encoding == vision_pb2.MASK_ENCODING_PNG
+
     async def run(
         self,
         pipeline: Pipeline,
@@ -119,7 +124,7 @@ class VisionTask:
         result.duration.FromNanoseconds(int((time.monotonic() - arrived) * 1e9))
         return result
 
-    def results(self, works: Sequence[Work], outcomes: OutcomeBatch) -> ResultBatch:
+    def results(self, works: Sequence[Work], outcomes: Outcomes) -> ResultBatch:
         """Return the results of a batch's works."""
         now = time.monotonic()
         nanoseconds = [int((now - work.start) * 1e9) for work in works]

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias, TypeVar
 
 from zoofleet._catalog import ModelName
-from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.outcomes.batch import Outcomes
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet.errors import ZoofleetError
@@ -43,7 +43,7 @@ class Spec:
     bulk: bool = False
     deadline: int | None = None
     observe: Callable[[Entry, float], object] | None = None
-    encode_batch: Callable[[Sequence[Any], OutcomeBatch], Sequence[Any]] | None = None
+    encode_batch: Callable[[Sequence[Any], Outcomes], Sequence[Any]] | None = None
 
 
 class Work(ABC):

@@ -9,13 +9,14 @@ groups follow. Bit 4 of the last group is the sign (rleToString in cocoapi's mas
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 
 import numpy as np
 import numpy.typing as npt
 
 from zoofleet.errors import InvalidArgumentError
 
-__all__ = ["area", "decode", "encode", "encode_window", "runs_of", "union"]
+__all__ = ["area", "areas", "decode", "encode", "encode_window", "runs_of", "union"]
 
 _MAX_GROUPS = 7
 """Characters that a number may take: 35 bits hold every 32-bit run length and every difference of two."""
@@ -127,12 +128,34 @@ def area(counts: bytes) -> int:
     return int(runs_of(counts)[1::2].sum())
 
 
+def areas(masks: Sequence[bytes]) -> npt.NDArray[np.int64]:
+    """Return the `area` of each mask, int64 (N,), in one pass.
+
+    Raises:
+        InvalidArgumentError: the `counts` of one are malformed.
+    """
+    if len(masks) < 2 or not all(counts and counts[-1] < 48 + 32 for counts in masks):  # one ends inside a number
+        return np.array([area(counts) for counts in masks], np.int64)
+    numbers, ends = _numbers(b"".join(masks))
+    bounds = ends.searchsorted(np.cumsum([0, *map(len, masks)])).tolist()
+    runs = [_to_runs(numbers[start:end]) for start, end in pairwise(bounds)]
+    _check_runs(numbers)
+    return np.array([each[1::2].sum() for each in runs], np.int64)
+
+
 def runs_of(counts: bytes) -> npt.NDArray[np.int64]:
     """Return the lengths of the runs of zeros and ones in turn, int64 (runs,); their sum is the number of pixels.
 
     Raises:
         InvalidArgumentError: `counts` is malformed.
     """
+    runs = _to_runs(_numbers(counts)[0])
+    _check_runs(runs)
+    return runs
+
+
+def _numbers(counts: bytes) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+    """Return the stored numbers, and the position of each one's last character."""
     values = np.frombuffer(counts, np.uint8).astype(np.int64) - 48
     bad = np.flatnonzero((values < 0) | (values > 63))
     if bad.size:
@@ -150,12 +173,18 @@ def runs_of(counts: bytes) -> npt.NDArray[np.int64]:
     position = np.arange(values.size) - np.repeat(starts, lengths)
     numbers = np.add.reduceat((values & 31) << (5 * position), starts)
     numbers -= np.where(values[ends] & 16, np.int64(1) << (5 * lengths), 0)
+    return numbers, ends
 
-    runs = numbers.copy()
-    runs[1::2] = np.cumsum(numbers[1::2])
-    runs[2::2] = np.cumsum(numbers[2::2])
+
+def _to_runs(numbers: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    """Turn the numbers of one mask into its runs, in place."""
+    numbers[1::2] = numbers[1::2].cumsum()
+    numbers[2::2] = numbers[2::2].cumsum()
+    return numbers
+
+
+def _check_runs(runs: npt.NDArray[np.int64]) -> None:
     if runs.min() < 0 or runs.max() >= 1 << 32:
         raise InvalidArgumentError(
             f"counts have a run of {runs.min()} to {runs.max()} pixels; 0 to 2**32 - 1 are accepted"
         )
-    return runs

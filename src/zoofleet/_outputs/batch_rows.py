@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
 from zoofleet._outputs.base import Layout
 from zoofleet._outputs.parquet import passed_through, schema_of
+from zoofleet._outputs.records import attachment_of, harmless_name
 from zoofleet._values.columns import values_of
+from zoofleet._values.outcomes.segmentation import LabelMapBatch
 from zoofleet._values.result_batch import ResultBatch
 from zoofleet._wire.sources import task_digest
 from zoofleet._wire.splice import bytes_field, string_field
@@ -19,6 +21,9 @@ from zoofleet.v1 import vision_pb2
 
 _ITEM_ID: Final = vision_pb2.Result.ITEM_ID_FIELD_NUMBER
 _SOURCE: Final = vision_pb2.Result.SOURCE_FIELD_NUMBER
+
+Attach: TypeAlias = Callable[[int, str, str, bytes], str]
+"""Takes a result's place, a path with NAME, a harmless name and a file's bytes, and returns the file's path."""
 
 
 class BatchRow(NamedTuple):
@@ -69,8 +74,8 @@ class TaskRows:
             source = bytes_field(_SOURCE, item.source.SerializeToString())
             yield b"".join((string_field(_ITEM_ID, item.item_id), results[row], source, digest))
 
-    def record_batch(self, layout: Layout) -> Any:
-        """Return the rows as a `pyarrow.RecordBatch` of `schema_of(layout)`."""
+    def record_batch(self, layout: Layout, attach: Attach) -> Any:
+        """Return the rows as a `pyarrow.RecordBatch` of `schema_of(layout)`, and attach their files."""
         import pyarrow as pa
 
         task, items, rows, count = self.batch.task, self.items, np.array(self.rows), len(self.rows)
@@ -82,6 +87,12 @@ class TaskRows:
             "by_source": [item.source.by_source or None for item in items],
             "duration": [round(self.batch.nanoseconds[row] / 1e9, 4) for row in self.rows],
         }
+        if isinstance(outcomes := self.batch.outcomes, LabelMapBatch) and (first := attachment_of(outcomes.outcome(0))):
+            key, pattern, _ = first
+            columns[key] = [
+                attach(place, pattern, harmless_name(item.item_id), outcomes.maps[row].png)
+                for place, item, row in zip(self.places, items, self.rows, strict=True)
+            ]
         for name, text in (("model", task.model), ("model_name", task.model_name), ("task_digest", task_digest(task))):
             columns[name] = pa.repeat(pa.scalar(text or None, pa.string()), count)
         values = [values_of(item.source) for item in items] if layout.columns else []

@@ -87,6 +87,13 @@ def read_stored(results: Iterable[bytes], *, arrays: bool) -> Iterator[Row]:
         yield place, result, record, harmless_name(result.item_id)
 
 
+def file_path(pattern: str, unique: str, name: str, crc32: int | None) -> str:
+    """Return the path of a label map or flow in an output's folder. Only a table's have a checksum."""
+    if crc32 is None:
+        return pattern.replace("NAME", f"{unique}-{name}")
+    return f"{TABLE_FILES}/{pattern}".replace("NAME", f"{unique}-{crc32:08x}-{name}")
+
+
 def rows_of_frame(place: int, frame: FrameResults, *, arrays: bool) -> Iterator[Row]:
     """Yield a row for each result of a frame, which came with the segment's result at `place`."""
     name = f"{harmless_name(frame.video)[-80:]}-{frame.frame_index}"
@@ -108,9 +115,7 @@ def with_files(
     for count, (place, result, record, name) in enumerate(rows, 1):
         if (attachment := attachment_of(result.outcome)) is not None:
             key, path, content = attachment
-            if of_table:
-                path, name = f"{TABLE_FILES}/{path}", f"{zlib.crc32(content):08x}-{name}"
-            record[key] = path.replace("NAME", f"{unique(place)}-{name}")
+            record[key] = file_path(path, unique(place), name, zlib.crc32(content) if of_table else None)
             write(File(record[key], content))
         yield record
         if attachment is not None or not count % 8:

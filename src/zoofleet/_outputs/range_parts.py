@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
 
 from zoofleet._outputs.base import Layout, Record
-from zoofleet._outputs.batch_rows import BatchRow, TaskRows, serialized
+from zoofleet._outputs.batch_rows import Attach, BatchRow, TaskRows, serialized
 from zoofleet._outputs.parquet import batches_of, encode_batches, require_pyarrow
-from zoofleet._outputs.parts import File, read_stored, with_files
+from zoofleet._outputs.parts import File, file_path, read_stored, with_files
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._wire.sources import uri_name
 from zoofleet.errors import FailedPreconditionError
@@ -36,22 +37,31 @@ def encode_range_part(
     files: list[File] = []
     is_parquet = is_table or job.output.format == jobs_pb2.Output.FORMAT_PARQUET
     messages = [each for each in results if isinstance(each, bytes)] if is_parquet else serialized(results)
+    places = [place for place, each in enumerate(results) if isinstance(each, bytes) or not is_parquet]
     rows = read_stored(messages, arrays=is_table or FORMATS[job.output.format].is_columnar)
-    records = with_files(rows, lambda place: f"{stage}-{place}", files.append, of_table=is_table)
+    records = with_files(rows, lambda at: f"{stage}-{places[at]}", files.append, of_table=is_table)
+
+    def attach(place: int, pattern: str, name: str, content: bytes) -> str:
+        checksum = zlib.crc32(content) if is_table else None
+        files.append(File(file_path(pattern, f"{stage}-{place}", name, checksum), content))
+        return files[-1].name
+
     if is_table:
-        batches = _record_batches(results, records, layout)
+        batches = _record_batches(results, records, layout, attach)
         from zoofleet._outputs.delta.data_files import encode_data_file, table_schema, with_table_columns
 
         batches = [with_table_columns(batch, layout, job.name, uri_name(job.manifest_uri)) for batch in batches]
         part, _ = encode_data_file(batches, table_schema(layout))
     elif is_parquet:
-        part = encode_batches(_record_batches(results, records, layout), layout)
+        part = encode_batches(_record_batches(results, records, layout, attach), layout)
     else:
         (part,) = FORMATS[job.output.format].encode(records, layout).values()
     return part, {file.name: file.data for file in files}
 
 
-def _record_batches(results: Sequence[bytes | BatchRow], records: Iterable[Record], layout: Layout) -> list[Any]:
+def _record_batches(
+    results: Sequence[bytes | BatchRow], records: Iterable[Record], layout: Layout, attach: Attach
+) -> list[Any]:
     """Return all results in their order, given the records of the serialized ones."""
     require_pyarrow()
     import pyarrow as pa
@@ -59,7 +69,7 @@ def _record_batches(results: Sequence[bytes | BatchRow], records: Iterable[Recor
     batches = list(batches_of(records, layout))
     places = [place for place, result in enumerate(results) if isinstance(result, bytes)]
     for rows in TaskRows.among(results):
-        batches.append(rows.record_batch(layout))
+        batches.append(rows.record_batch(layout, attach))
         places += rows.places
     if places != sorted(places):
         batches = pa.Table.from_batches(batches).take(np.argsort(places)).to_batches()

@@ -9,9 +9,9 @@ import re
 import stat
 import struct
 import sys
-import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 from urllib.parse import unquote, unquote_to_bytes
@@ -122,22 +122,14 @@ class LocalFiles:
             raise InvalidArgumentError(f"{shown(uri)} names a folder; accepted: a file")
         kept = len(self._place(root, self._path(root)).parts) if root else 1
         with _folder(self._place(uri, path.parent, path.name).parent, kept=kept) as folder:
-            part = f".zoofleet-{uuid.uuid4().hex}.part"
-            try:
-                descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666, dir_fd=folder)
-                with os.fdopen(descriptor, "wb") as file:
-                    file.write(data)
-                    file.flush()
-                    os.fsync(descriptor)
-                if exclusive:  # unlike a rename, a link fails if the name exists
-                    os.link(part, path.name, src_dir_fd=folder, dst_dir_fd=folder)
-                    os.unlink(part, dir_fd=folder)
-                else:
-                    os.rename(part, path.name, src_dir_fd=folder, dst_dir_fd=folder)
-            except BaseException:
-                with suppress(OSError):
-                    os.unlink(part, dir_fd=folder)
-                raise
+            _write(folder, path.name, data, exclusive=exclusive)
+            _sync(folder)
+
+    @contextmanager
+    def writing(self, uri: str) -> Iterator[Callable[[str, bytes], None]]:
+        """Yield a function that writes a file, by its name, into a folder that is opened and synchronized once."""
+        with _folder(self._place(uri, self._path(uri)), kept=1) as folder:
+            yield partial(_write, folder)
             _sync(folder)
 
     def move(self, uri: str, target: str) -> None:
@@ -168,6 +160,29 @@ class LocalFiles:
         if not any(place.is_relative_to(os.path.realpath(root)) for root in self._roots):
             raise denied(uri)
         return place
+
+
+def _write(folder: int, name: str, data: bytes, *, exclusive: bool = False) -> None:
+    """Write a file whole into an open folder."""
+    part = f".zoofleet-{os.urandom(16).hex()}.part"
+    try:
+        descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666, dir_fd=folder)
+        try:
+            left = memoryview(data)
+            while left:
+                left = left[os.write(descriptor, left) :]
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+        if exclusive:  # unlike a rename, a link fails if the name exists
+            os.link(part, name, src_dir_fd=folder, dst_dir_fd=folder)
+            os.unlink(part, dir_fd=folder)
+        else:
+            os.rename(part, name, src_dir_fd=folder, dst_dir_fd=folder)
+    except BaseException:
+        with suppress(OSError):
+            os.unlink(part, dir_fd=folder)
+        raise
 
 
 def _open_without_links(name: bytes) -> int:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import copy
 import errno
 import io
+import re
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import lru_cache
 from typing import BinaryIO, Final, cast
 
@@ -43,6 +45,8 @@ _CONNECTIONS: Final = 64
 _BUFFER_BYTES: Final = 1024 * 1024
 _LOCAL_BUFFER_BYTES: Final = 16 * 1024
 """The kernel reads ahead, and larger reads bypass the buffer, whose copies hold the GIL."""
+
+_PLAIN_NAME: Final = re.compile(r"\w[\w.-]*", re.ASCII)
 
 _REFUSED: Final = frozenset({errno.EROFS, errno.ELOOP})
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -236,6 +240,30 @@ class Storage:
         """
         with _errors(uri):
             self._folders(uri).write(uri, data, root)
+
+    @contextmanager
+    def writing(self, folder: str) -> Iterator[Callable[[str, bytes], None]]:
+        """Yield a thread-safe `write` for many files, by their paths under a folder. They are durable after the block.
+
+        On a disk, finding and synchronizing a folder costs more than a small file, so that happens only once.
+        """
+        is_local, lock = self._folders(folder) is self._files, threading.Lock()
+        writers: dict[str, Callable[[str, bytes], None]] = {}
+
+        def write(path: str, data: bytes) -> None:
+            uri = f"{folder}/{path}"
+            parent, _, name = uri.rpartition("/")
+            if not (is_local and _PLAIN_NAME.fullmatch(name)):
+                self.write(uri, data)
+                return
+            with _errors(uri):
+                with lock:
+                    if parent not in writers:
+                        writers[parent] = stack.enter_context(self._files.writing(parent))
+                writers[parent](name, data)
+
+        with _errors(folder), ExitStack() as stack:
+            yield write
 
     def create(self, uri: str, data: bytes) -> bool:
         """Write a file as `write` does unless it exists, and return whether it did. Of racing calls, one succeeds."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
-from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.outcomes.batch import Outcomes
 from zoofleet.v1 import vision_pb2
 
 
@@ -22,16 +23,17 @@ class ResultBatch:
     """
 
     task: vision_pb2.Task
-    outcomes: OutcomeBatch
+    outcomes: Outcomes
     precisions: Sequence[vision_pb2.Precision.ValueType]
     nanoseconds: Sequence[int]
 
     @classmethod
     def joined(cls, batches: Sequence[ResultBatch]) -> ResultBatch:
         """Concatenate one or more batches of one task."""
+        outcomes: list[Any] = [batch.outcomes for batch in batches]
         return cls(
             batches[0].task,
-            OutcomeBatch.joined([batch.outcomes for batch in batches]),
+            type(outcomes[0]).joined(outcomes),
             [each for batch in batches for each in batch.precisions],
             [each for batch in batches for each in batch.nanoseconds],
         )

@@ -1151,6 +1151,7 @@ class Segmentation(message.Message):
     HEIGHT_FIELD_NUMBER: builtins.int
     LABEL_MAP_FIELD_NUMBER: builtins.int
     CATEGORIES_FIELD_NUMBER: builtins.int
+    PIXEL_COUNTS_FIELD_NUMBER: builtins.int
     width: builtins.int
     """Width of the original image in pixels."""
     height: builtins.int
@@ -1161,6 +1162,10 @@ class Segmentation(message.Message):
     def categories(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """All categories of the model, by index."""
 
+    @builtins.property
+    def pixel_counts(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The number of pixels of each category index, up to the highest that occurs. Empty before version 0.7."""
+
     def __init__(
         self,
         *,
@@ -1168,10 +1173,11 @@ class Segmentation(message.Message):
         height: builtins.int = ...,
         label_map: builtins.bytes = ...,
         categories: abc.Iterable[builtins.str] | None = ...,
+        pixel_counts: abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "height", b"height", "label_map", b"label_map", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "height", b"height", "label_map", b"label_map", "pixel_counts", b"pixel_counts", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,8 @@ UNIT = {"resize_mode": "squash", "mean": [0.0], "std": [1.0]}
 
 async def added(folder, config, graph, outputs="logits", builder="onnx_classifier", preprocessing=UNIT, **spec):
     """Add a model, and return its pinned name."""
-    spec = models_pb2.WeightsSpec(model=f"{builder}@m", onnx={"outputs": outputs}, preprocessing=preprocessing, **spec)
+    spec = models_pb2.WeightsSpec(model=f"{builder}@m", preprocessing=preprocessing, **spec)
+    spec.onnx.outputs = outputs
     (folder / UPLOAD).write_bytes(graph)
     await adding.add(folder, *checked_spec(spec), (), config)
     pinned = name_of(builder, folder / FILE)

@@ -5,14 +5,24 @@ import pytest
 import torch
 from torch.nn.functional import interpolate
 
-from zoofleet._values.results import Detections
-from zoofleet.worker.runtime.onnx.yolo_extras import with_extras
+from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet.worker.runtime.onnx.inputs import Placement
+from zoofleet.worker.runtime.onnx.yolo_extras import with_keypoints, with_masks
 
 
 def detections(size, boxes):
     count = len(boxes)
-    boxes = np.array(boxes, np.float32).reshape(count, 4)
-    return Detections(size, boxes, np.ones(count, np.float32), np.arange(count), tuple(map(str, range(count))))
+    boxes, scores = np.array(boxes, np.float32).reshape(count, 4), np.ones(count, np.float32)
+    return OutcomeBatch(np.array([count]), np.arange(count), scores, (), None, boxes, np.array([size]))
+
+
+def with_extras(found, extras, prototypes, names, input_size, content):
+    x0, y0, x1, y1 = content
+    size = tuple(found.image_sizes[0])
+    placed = [Placement(image_size=size, input_size=input_size, content_size=(y1 - y0, x1 - x0), offset=(y0, x0))]
+    if names:
+        return with_keypoints(found, placed, extras.numpy(), names).outcome(0)
+    return with_masks(found, placed, extras.numpy(), prototypes[None].numpy()).outcome(0)
 
 
 @pytest.mark.parametrize(

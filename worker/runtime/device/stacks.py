@@ -88,6 +88,8 @@ class Stacked(Sequence[Mapping[str, Tensor]]):
     def joined(cls, outputs: Sequence[Mapping[str, Tensor]]) -> Stacked:
         """Concatenate the outputs of items that have any number of rows, such as detections."""
         counts = [next(iter(each.values())).shape[0] for each in outputs]
+        if len(outputs) == 1:
+            return cls(outputs[0], [0, *counts])
         tensors = {name: torch.cat([each[name] for each in outputs]) for name in outputs[0]}
         return cls(tensors, list(accumulate(counts, initial=0)))
 
@@ -102,10 +104,13 @@ class Stacked(Sequence[Mapping[str, Tensor]]):
         return iter([Row(self, index, index == last) for index in range(last + 1)])
 
     def array(self, name: str, items: list[int]) -> npt.NDArray[Any]:
-        """Return a copy of some items' rows of a tensor, which must be on the CPU."""
+        """Return a copy of some items' rows of a tensor, which must be on the CPU. The items are in order."""
+        values = self.tensors[name].numpy()
+        if len(items) == len(self):
+            return values.copy()
         if (offsets := self.offsets) is not None:
             items = [row for item in items for row in range(offsets[item], offsets[item + 1])]
-        return self.tensors[name].numpy()[items]
+        return values[items]
 
 
 class Row(Mapping[str, Tensor]):

@@ -18,7 +18,7 @@ from torch.nn import functional
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.spec import check_embedding
 from zoofleet._values.outcomes.batch import OutcomeBatch
-from zoofleet._values.results import Detections, Outcome, Tensors
+from zoofleet._values.results import Outcome, Tensors
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import upsampled_argmax
@@ -28,7 +28,7 @@ from zoofleet.worker.runtime.onnx.detections import decode
 from zoofleet.worker.runtime.onnx.execution import CLEAR_SCORE, _OnnxRunner, start_runner
 from zoofleet.worker.runtime.onnx.inputs import Placement
 from zoofleet.worker.runtime.onnx.layouts import check_tensor_bytes
-from zoofleet.worker.runtime.onnx.yolo_extras import with_extras
+from zoofleet.worker.runtime.onnx.yolo_extras import with_keypoints, with_masks
 from zoofleet.worker.runtime.runners.plan import Plan
 from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 from zoofleet.worker.runtime.runners.task_runners import _ClassifyRunner, _DetectRunner, _SegmentRunner
@@ -55,9 +55,9 @@ class _Classifier(_OnnxRunner, _ClassifyRunner):
 
 
 class _Segmenter(_OnnxRunner, _SegmentRunner):
-    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
+    def _label_maps(self, batch: Sequence[Prepared], plan: Plan) -> list[Tensor]:
         (maps,) = self.outputs(batch, plan)  # (N, C, rows, columns)
-        return [{"label_map": self._label_map(logits, item)} for logits, item in zip(maps, batch, strict=True)]
+        return [self._label_map(logits, item) for logits, item in zip(maps, batch, strict=True)]
 
     def _label_map(self, logits: Tensor, prepared: Prepared) -> Tensor:
         placed = self._placement(prepared)
@@ -89,18 +89,18 @@ class _Detector(_OnnxRunner, _DetectRunner):
         return replace(super()._of_image(picture, options, table), limits=self._limits(options))
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
-        outputs = Stacked(dict(zip(("first", "second"), self.outputs(batch, plan), strict=False)))
-        return [dict(row) for row in outputs] if self.spec.has_masks or self.spec.keypoint_names else outputs
+        return Stacked(dict(zip(("first", "second"), self.outputs(batch, plan), strict=False)))
 
-    def _boxes(self, batch: Sequence[Prepared], outputs: Stacked, items: list[int]) -> OutcomeBatch:
+    def finish(self, prepared: Prepared, raw: Raw, options: Any) -> Outcome:
+        outputs = Stacked({name: values[None] for name, values in raw.items()})
+        return self.finish_batch([prepared], outputs, [0], options).outcome(0)
+
+    def _detections(self, batch: Sequence[Prepared], outputs: Stacked, items: list[int]) -> OutcomeBatch:
         is_run = items[-1] - items[0] == len(items) - 1  # then megabytes per image need no copy
         rows = slice(items[0], items[-1] + 1) if is_run else items
-        return self._decoded(batch, [tensor[rows] for tensor in outputs.tensors.values()])[0]
-
-    def _decoded(self, batch: Sequence[Prepared], outputs: Sequence[Tensor]) -> tuple[OutcomeBatch, Tensor]:
-        """Return the detections of items with equal limits in pixels of their images, and `Found.extras`."""
+        tensors = [tensor[rows] for tensor in outputs.tensors.values()]
         placed = [self._placement(item) for item in batch]
-        found = decode(self._recipe.outputs, outputs, len(self.categories), placed[0].input_size, batch[0].limits)
+        found = decode(self._recipe.outputs, tensors, len(self.categories), placed[0].input_size, batch[0].limits)
         if self._wants_samples:
             for image in np.unique(found.images[found.scores >= CLEAR_SCORE]):
                 self._sample(batch[image])
@@ -109,15 +109,9 @@ class _Detector(_OnnxRunner, _DetectRunner):
         boxes = ((found.boxes - offset) * (corner / content)).clip(0, corner)
         counts = np.bincount(found.images, minlength=len(batch))
         outcomes = OutcomeBatch(counts, found.labels, found.scores, self.categories, None, boxes, lengths[:, 0])
-        return outcomes, torch.from_numpy(found.extras)
-
-    def _detections(self, prepared: Prepared, raw: Raw) -> Detections:
-        outcomes, extras = self._decoded([prepared], [tensor[None] for tensor in raw.values()])
-        detections, placed = outcomes.outcome(0), self._placement(prepared)
-        assert isinstance(detections, Detections)  # noqa: S101 - it has boxes
-        (top, left), (height, width) = placed.offset, placed.content_size
-        prototypes, content = raw["second"] if self.spec.has_masks else None, (left, top, left + width, top + height)
-        return with_extras(detections, extras, prototypes, self.spec.keypoint_names, placed.input_size, content)
+        if self.spec.keypoint_names:
+            return with_keypoints(outcomes, placed, found.extras, self.spec.keypoint_names)
+        return with_masks(outcomes, placed, found.extras, tensors[1].numpy()) if self.spec.has_masks else outcomes
 
 
 class _Tensors(_OnnxRunner):

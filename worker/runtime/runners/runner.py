@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.spec import spec_of
-from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.outcomes.batch import Outcomes
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import kind_of
@@ -360,7 +360,7 @@ class Runner(ABC, Generic[_Options]):
 
     def finish_batch(
         self, batch: Sequence[Prepared], outputs: Stacked, items: list[int], options: _Options
-    ) -> OutcomeBatch:
+    ) -> Outcomes:
         """Return the outcomes of the items at some positions in what `select` returned."""
         raise NotImplementedError
 

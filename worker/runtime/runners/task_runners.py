@@ -21,15 +21,17 @@ from zoofleet._catalog import ModelName
 from zoofleet._catalog.labels import labels_of
 from zoofleet._media.image.reduction import original_size
 from zoofleet._values.outcomes.batch import OutcomeBatch
-from zoofleet._values.results import Bool, Detections, Outcome, Segmentation, categories_of
+from zoofleet._values.outcomes.segmentation import LabelMapBatch
+from zoofleet._values.results import Bool, Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.task_options import OPTIONS, TILED_DETECTIONS
 from zoofleet.errors import InternalError, ItemTooLargeError
 from zoofleet.models.detection import Detector, Limits
-from zoofleet.models.ops import paste_masks_to_rle, upsampled_argmax
+from zoofleet.models.ops import upsampled_argmax
 from zoofleet.models.ops._batches import Resizing
 from zoofleet.models.ops._bytes import resize_like_torch
+from zoofleet.models.ops._encoders import encode_label_maps, paste_batch
 from zoofleet.models.segmentation import Segmenter
 from zoofleet.worker.runtime.device.stacks import Stacked
 from zoofleet.worker.runtime.images.jpeg_runs import Size
@@ -224,18 +226,33 @@ class _SegmentRunner(Runner[NoOptions]):
         maps: Mapping[str, Tensor] = self.form(plan)(self.collate(batch))  # each (N, C, h, w)
         return maps
 
-    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
+        return Stacked.joined([{"label_map": each.flatten()} for each in self._label_maps(batch, plan)])
+
+    def _label_maps(self, batch: Sequence[Prepared], plan: Plan) -> list[Tensor]:
+        """Return each item's labels, uint8 (H, W) at its reduced size if it has one."""
         logits = self.outputs(batch, plan)["out"]  # (N, C, h, w)
         # On the device: the logits of an image take a hundred times the memory of its labels.
         sizes = [item.reduced_size or item.image_size for item in batch]
-        label_maps = [upsampled_argmax(x, size) for x, size in zip(logits, sizes, strict=True)]  # (H, W)
-        return [{"label_map": label_map} for label_map in label_maps]
+        return [upsampled_argmax(x, size) for x, size in zip(logits, sizes, strict=True)]
+
+    def finish_batch(
+        self, batch: Sequence[Prepared], outputs: Stacked, items: list[int], options: NoOptions
+    ) -> LabelMapBatch:
+        pixels, offsets = outputs.tensors["label_map"].numpy(), outputs.offsets or ()
+        placed = list(zip(batch, items, strict=True))
+        maps = encode_label_maps(
+            pixels, [(offsets[at], *each.image_size) for each, at in placed if not each.reduced_size]
+        )
+        for position, (each, at) in enumerate(placed):
+            if each.reduced_size:  # enlarged only here and one by one, so that no full-size maps wait in memory
+                reduced = Image.fromarray(pixels[offsets[at] : offsets[at + 1]].reshape(each.reduced_size))
+                labels = np.asarray(reduced.resize(each.image_size[::-1], Image.Resampling.NEAREST))
+                maps[position:position] = encode_label_maps(labels, [(0, *each.image_size)])
+        return LabelMapBatch(maps, self.categories)
 
     def finish(self, prepared: Prepared, raw: Raw, options: NoOptions) -> Outcome:
-        label_map = raw["label_map"].numpy()
-        if prepared.reduced_size is not None:  # enlarged only here, so that no full-size maps wait in a queue
-            label_map = np.array(Image.fromarray(label_map).resize(prepared.image_size[::-1], Image.Resampling.NEAREST))
-        return Segmentation(label_map, self.categories)
+        return self.finish_batch([prepared], Stacked.joined([raw]), [0], options).outcome(0)
 
 
 class _DetectRunner(Runner[_DetectOptions]):
@@ -306,24 +323,17 @@ class _DetectRunner(Runner[_DetectOptions]):
         return found
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
-        found = self.outputs(batch, plan)
-        return found if "masks" in found[0] or "keypoints" in found[0] else Stacked.joined(found)
+        return Stacked.joined(self.outputs(batch, plan))
 
     @final
     def finish_batch(
         self, batch: Sequence[Prepared], outputs: Stacked, items: list[int], options: _DetectOptions
     ) -> OutcomeBatch:
-        found = self._boxes(batch, outputs, items)
-        is_wanted = self._wanted(found, batch[0].limits, options)
-        return found if is_wanted.all() else found.with_rows(is_wanted)
+        found = self._detections(batch, outputs, items)
+        return found.with_rows(self._wanted(found, batch[0].limits, options))
 
-    @final
     def finish(self, prepared: Prepared, raw: Raw, options: _DetectOptions) -> Outcome:
-        found = self._detections(prepared, raw)
-        counts, sizes = np.array([len(found)]), np.array([found.image_size])
-        rows = OutcomeBatch(counts, found.labels, found.scores, self.categories, None, found.boxes, sizes)
-        is_wanted = self._wanted(rows, prepared.limits, options)
-        return found if is_wanted.all() else found[is_wanted]
+        return self.finish_batch([prepared], Stacked.joined([raw]), [0], options).outcome(0)
 
     @final
     def _wanted(self, found: OutcomeBatch, limits: Limits, options: _DetectOptions) -> Bool:
@@ -336,36 +346,24 @@ class _DetectRunner(Runner[_DetectOptions]):
                 rows[np.flatnonzero(rows)[options.max_detections :]] = False
         return is_wanted
 
-    def _boxes(self, batch: Sequence[Prepared], outputs: Stacked, items: list[int]) -> OutcomeBatch:
-        """Return `_detections` of several items, for a model without masks and keypoints."""
+    def _detections(self, batch: Sequence[Prepared], outputs: Stacked, items: list[int]) -> OutcomeBatch:
+        """Return what the model found in some items, best first, in pixels of the original images."""
         labels, scores, boxes = (outputs.array(name, items) for name in ("labels", "scores", "boxes"))
         counts = np.diff(outputs.offsets or ())[items]
         sizes = np.array([item.image_size for item in batch])
         scales = (sizes / [item.reduced_size or item.image_size for item in batch]).astype(np.float32)
-        boxes *= scales[:, [1, 0, 1, 0]].repeat(counts, axis=0)
-        return OutcomeBatch(counts, labels, scores, self.categories, None, boxes, sizes)
-
-    def _detections(self, prepared: Prepared, raw: Raw) -> Detections:
-        """Return what the model found, best first, in pixels of the original image."""
-        labels = raw["labels"].numpy()
-        with_keypoints = "keypoints" in raw
-        if prepared.reduced_size is not None:
-            raw = self.module.transform.postprocess(
-                [dict(raw)], [prepared.reduced_size], [prepared.image_size], paste_masks=False
-            )[0]
-        return Detections(
-            image_size=prepared.image_size,
-            boxes=raw["boxes"].numpy(),
-            scores=raw["scores"].numpy(),
-            labels=labels,
-            categories=categories_of(labels, self.categories),
-            rles=tuple(paste_masks_to_rle(raw["masks"][:, 0], raw["boxes"], prepared.image_size))
-            if "masks" in raw
-            else None,
-            keypoints=raw["keypoints"].numpy() if with_keypoints else None,
-            keypoint_scores=raw["keypoints_scores"].numpy() if with_keypoints else None,
-            keypoint_names=self.spec.keypoint_names if with_keypoints else (),
-        )
+        scales = scales[:, [1, 0, 1, 0]].repeat(counts, axis=0)
+        boxes *= scales
+        extras: dict[str, Any] = {}
+        if "masks" in outputs.tensors:
+            masks = outputs.array("masks", items)[:, 0]
+            extras["rles"], extras["areas"] = paste_batch(masks, boxes, sizes.repeat(counts, axis=0))
+        if "keypoints" in outputs.tensors:
+            extras["keypoints"] = outputs.array("keypoints", items)
+            extras["keypoints"][..., :2] *= scales[:, None, :2]
+            extras["keypoint_scores"] = outputs.array("keypoints_scores", items)
+            extras["keypoint_names"] = self.spec.keypoint_names
+        return OutcomeBatch(counts, labels, scores, self.categories, None, boxes, sizes, **extras)
 
 
 def _at_original_size(prepared: Prepared, image: Image.Image) -> Prepared:

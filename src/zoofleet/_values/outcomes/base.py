@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -22,6 +22,8 @@ Float32: TypeAlias = npt.NDArray[np.float32]
 Int64: TypeAlias = npt.NDArray[np.int64]
 UInt8: TypeAlias = npt.NDArray[np.uint8]
 Bool: TypeAlias = npt.NDArray[np.bool_]
+
+_Encoded = TypeVar("_Encoded")
 
 
 @dataclass(slots=True)
@@ -112,6 +114,39 @@ class Viewable:
     def _draw(self, image: Image.Image, legend: Legend | None) -> Image.Image:
         """Return an upright image of any size with the outcome drawn on it."""
         raise NotImplementedError
+
+
+class Lazy(Viewable, Generic[_Encoded]):
+    """An outcome whose array is decoded on its first use. Rows and files need only the encoded form."""
+
+    __slots__ = ("_encoded",)
+
+    _encoded: _Encoded | None
+
+    @classmethod
+    def _of_encoded(cls, encoded: _Encoded, **fields: Any) -> Self:
+        """Return an outcome whose missing field, if any, is `encoded.decode()`."""
+        outcome = object.__new__(cls)
+        for name, value in (("_encoded", encoded), *fields.items()):
+            object.__setattr__(outcome, name, value)
+        return outcome
+
+    def _is_decoded(self, name: str) -> bool:
+        """Return whether a field has its array, which the caller may have edited since."""
+        try:
+            object.__getattribute__(self, name)
+        except AttributeError:
+            return False
+        return True
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            if name == "_encoded":
+                return None
+            if name in self.__match_args__ and self._encoded is not None:
+                object.__setattr__(self, name, self._encoded.decode())
+            return object.__getattribute__(self, name)
 
 
 def categories_of(labels: Int64, names: Sequence[str]) -> tuple[str, ...]:

@@ -1,6 +1,6 @@
-"""The classes or boxes of many items as flat arrays, which become messages or Arrow columns directly.
+"""The classes or objects of many items as flat arrays, which become messages or Arrow columns directly.
 
-Shapes: N items, K classes or objects of all items, D numbers in an embedding.
+Shapes: N items, K classes or objects of all items, D numbers in an embedding, P keypoints of an object.
 """
 
 from __future__ import annotations
@@ -10,20 +10,24 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, Final, TypeAlias
 
 import numpy as np
+import numpy.typing as npt
 
 from zoofleet._values.outcomes.base import Bool, Float32, Int64, categories_of, rounded_array
 from zoofleet._values.outcomes.classification import Classification
 from zoofleet._values.outcomes.detections import Detections
+from zoofleet._values.outcomes.segmentation import LabelMapBatch
 from zoofleet._wire.splice import bytes_field, number_field, string_field
 from zoofleet.v1 import vision_pb2
+
+_BY_ROW: Final = ("labels", "scores", "boxes", "rles", "areas", "keypoints", "keypoint_scores")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class OutcomeBatch:
-    """N classifications, or N detections without masks and keypoints. Each item's best row comes first.
+    """N classifications or N detections. Each item's best row comes first.
 
     Attributes:
         counts: int64 (N,), the rows of each item.
@@ -33,6 +37,11 @@ class OutcomeBatch:
         embeddings: float32 (N, D), for classifications with `embed`.
         boxes: float32 (K, 4), x0, y0, x1, y1 in pixels. Only detections have it.
         image_sizes: int64 (N, 2), height and width. Only detections have it.
+        rles: (K,) objects, the bytes of COCO's compressed run lengths. None without masks.
+        areas: int64 (K,), the pixels of those masks.
+        keypoints: float32 (K, P, 3), x, y and visibility. None without keypoints.
+        keypoint_scores: float32 (K, P).
+        keypoint_names: P names.
     """
 
     counts: Int64
@@ -42,6 +51,11 @@ class OutcomeBatch:
     embeddings: Float32 | None = None
     boxes: Float32 | None = None
     image_sizes: Int64 | None = None
+    rles: npt.NDArray[np.object_] | None = None
+    areas: Int64 | None = None
+    keypoints: Float32 | None = None
+    keypoint_scores: Float32 | None = None
+    keypoint_names: tuple[str, ...] = ()
 
     @classmethod
     def joined(cls, batches: Sequence[OutcomeBatch]) -> OutcomeBatch:
@@ -53,7 +67,8 @@ class OutcomeBatch:
     @property
     def nbytes(self) -> int:
         """The memory of the arrays."""
-        return sum(array.nbytes for array in self._arrays().values())
+        masks = 0 if self.rles is None else sum(map(len, self.rles.tolist()))
+        return masks + sum(int(array.nbytes) for array in self._arrays().values())
 
     @property
     def offsets(self) -> Int64:
@@ -62,18 +77,20 @@ class OutcomeBatch:
 
     def with_rows(self, is_kept: Bool) -> OutcomeBatch:
         """Return the same items with only the rows of a mask (K,)."""
+        if is_kept.all():
+            return self
         counts = np.diff(np.concatenate([[0], is_kept.cumsum()])[self.offsets])
-        boxes = None if self.boxes is None else self.boxes[is_kept]
-        return replace(self, counts=counts, labels=self.labels[is_kept], scores=self.scores[is_kept], boxes=boxes)
+        return replace(self, counts=counts, **self._rows(is_kept))
 
     def outcome(self, item: int) -> Classification | Detections:
         """Return the outcome of one item."""
-        rows = slice(*self.offsets[item : item + 2])
-        labels, scores = self.labels[rows], self.scores[rows]
-        categories = categories_of(labels, self.names)
-        if self.boxes is not None and self.image_sizes is not None:
-            return Detections(tuple(self.image_sizes[item].tolist()), self.boxes[rows], scores, labels, categories)
-        return Classification(labels, scores, categories, None if self.embeddings is None else self.embeddings[item])
+        rows = self._rows(slice(*self.offsets[item : item + 2]))
+        rows["categories"] = categories_of(rows["labels"], self.names)
+        if self.image_sizes is None:
+            return Classification(**rows, embedding=None if self.embeddings is None else self.embeddings[item])
+        if rows.pop("areas", None) is not None:
+            rows["rles"] = tuple(rows["rles"])
+        return Detections(tuple(self.image_sizes[item].tolist()), **rows, keypoint_names=self.keypoint_names)
 
     def fields(self) -> list[bytes]:
         """Return each outcome as a serialized field of `Result`, with the values of its `to_proto`."""
@@ -100,6 +117,14 @@ class OutcomeBatch:
             parts.append(
                 [vision_pb2.Detections(height=h, width=w).SerializeToString() for h, w in self.image_sizes.tolist()]
             )
+        if self.rles is not None:
+            outer, inner = vision_pb2.Detections.MASKS_FIELD_NUMBER, vision_pb2.Mask.COCO_RLE_FIELD_NUMBER
+            masks = [bytes_field(outer, bytes_field(inner, counts)) for counts in self.rles.tolist()]
+            parts.append([b"".join(masks[start:end]) for start, end in bounds])
+        if self.keypoints is not None and self.keypoint_scores is not None:
+            parts.append(_packed(vision_pb2.Detections.KEYPOINTS_FIELD_NUMBER, self.keypoints, bounds))
+            parts.append(_packed(vision_pb2.Detections.KEYPOINT_SCORES_FIELD_NUMBER, self.keypoint_scores, bounds))
+            parts.append([vision_pb2.Detections(keypoint_names=self.keypoint_names).SerializeToString()] * len(bounds))
         return [bytes_field(number, b"".join(each)) for each in zip(*parts, strict=True)]
 
     def columns(self) -> dict[str, Any]:
@@ -108,12 +133,13 @@ class OutcomeBatch:
 
         offsets = pa.array(self.offsets, pa.int32())
 
-        def by_item(values: Any) -> Any:
-            return pa.ListArray.from_arrays(offsets, values)
+        def by_item(values: Any, is_null: Any = None) -> Any:
+            return pa.ListArray.from_arrays(offsets, values, mask=is_null)
 
-        def lists(matrix: Any) -> Any:
-            bounds = pa.array(np.arange(len(matrix) + 1) * matrix.shape[1], pa.int32())
-            return pa.ListArray.from_arrays(bounds, matrix.ravel())
+        def lists(array: Any) -> Any:
+            bounds = pa.array(np.arange(len(array) + 1) * array.shape[1], pa.int32())
+            values = array.ravel() if array.ndim == 2 else lists(array.reshape(-1, *array.shape[2:]))
+            return pa.ListArray.from_arrays(bounds, values)
 
         used, places = np.unique(self.labels, return_inverse=True)
         columns = {
@@ -127,10 +153,27 @@ class OutcomeBatch:
         if self.boxes is not None and self.image_sizes is not None:
             columns["boxes"] = by_item(lists(rounded_array(self.boxes, 2).astype(np.float32)))
             columns["image_size"] = lists(self.image_sizes.astype(np.int32))
+        if self.rles is not None and self.image_sizes is not None:
+            sizes = lists(self.image_sizes.astype(np.int32).repeat(self.counts, axis=0))
+            counts = pa.array(self.rles.tolist(), pa.binary()).cast(pa.string())
+            is_empty = pa.array(self.counts == 0)  # the record of an image without objects lacks these keys
+            columns["masks"] = by_item(pa.StructArray.from_arrays([sizes, counts], ["size", "counts"]), is_empty)
+            columns["areas"] = by_item(self.areas, is_empty)
+        if self.keypoints is not None and self.keypoint_scores is not None:
+            columns["keypoints"] = by_item(lists(rounded_array(self.keypoints, 2).astype(np.float32)))
+            columns["keypoint_scores"] = by_item(lists(rounded_array(self.keypoint_scores, 4).astype(np.float32)))
+            columns["keypoint_names"] = pa.repeat(list(self.keypoint_names), len(self.counts))
         return columns
+
+    def _rows(self, index: slice | Bool) -> dict[str, Any]:
+        return {name: values[index] for name in _BY_ROW if (values := getattr(self, name)) is not None}
 
     def _arrays(self) -> dict[str, Any]:
         return {name: value for name in self.__slots__ if isinstance(value := getattr(self, name), np.ndarray)}
+
+
+Outcomes: TypeAlias = OutcomeBatch | LabelMapBatch
+"""The outcomes of one task for the items of a batch."""
 
 
 @lru_cache(4096)

@@ -185,7 +185,7 @@ class Detections(Viewable):
             if embeddings := [crop.embedding for crop in self.crops if crop.embedding is not None]:
                 columns["crop_embedding"] = embeddings
         if self.rles is not None:
-            columns["area"] = np.array([rle.area(counts) for counts in self.rles], np.int64)
+            columns["area"] = rle.areas(self.rles)
         if self.keypoints is not None and self.keypoint_scores is not None:
             columns |= {"keypoints": list(self.keypoints), "keypoint_scores": list(self.keypoint_scores)}
         return columns
@@ -223,7 +223,7 @@ def _record(outcome: Detections) -> dict[str, Any]:
     fields |= labelled(outcome)
     if outcome.rles is not None:
         masks = [{"size": outcome.image_size, "counts": counts.decode("ascii")} for counts in outcome.rles]
-        fields |= {"masks": masks, "areas": [rle.area(counts) for counts in outcome.rles]}
+        fields |= {"masks": masks, "areas": rle.areas(outcome.rles).tolist()}
     if outcome.keypoints is not None and outcome.keypoint_scores is not None:
         fields["keypoints"] = rounded(outcome.keypoints, 2)
         fields["keypoint_scores"] = rounded(outcome.keypoint_scores, 4)

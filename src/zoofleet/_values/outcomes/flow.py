@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import numpy as np
 from PIL import Image
@@ -13,9 +13,9 @@ from zoofleet._media import flows
 from zoofleet._media.drawing import render
 from zoofleet._values.outcomes.base import (
     Float32,
+    Lazy,
     Legend,
     OutcomeKind,
-    Viewable,
     sampled,
 )
 from zoofleet.errors import DataLossError, InvalidMediaError
@@ -63,25 +63,8 @@ class _Encoded:
         return flow
 
 
-class _Lazy(Viewable):
-    """Decodes a received flow on its first use. Rows and files need only its bytes."""
-
-    __slots__ = ("_encoded",)
-
-    _encoded: _Encoded | None
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> Any:
-            if name == "_encoded":
-                return None
-            if name == "flow" and self._encoded is not None:
-                object.__setattr__(self, name, self._encoded.decode())
-            return object.__getattribute__(self, name)
-
-
 @dataclass(frozen=True, slots=True, eq=False)
-class Flow(_Lazy):
+class Flow(Lazy[_Encoded]):
     """The displacement of each pixel from the first image to the second.
 
     Attributes:
@@ -111,9 +94,7 @@ class Flow(_Lazy):
         """
         speed = proto.mean_speed if proto.HasField("mean_speed") else None
         encoded = _Encoded(proto.width, proto.height, proto.encoding, proto.data, speed)
-        flow = object.__new__(cls) if encoded.is_whole() else cls(encoded.decode())
-        object.__setattr__(flow, "_encoded", encoded)
-        return flow
+        return cls._of_encoded(encoded) if encoded.is_whole() else cls._of_encoded(encoded, flow=encoded.decode())
 
     def _table(self) -> dict[str, Any]:
         y, x = np.indices(self.flow.shape[1:], np.int32).reshape(2, -1)

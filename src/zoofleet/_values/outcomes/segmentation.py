@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final
 
 import numpy as np
@@ -10,21 +11,14 @@ from PIL import Image
 
 from zoofleet._catalog.labels import has_background
 from zoofleet._media.drawing import render
-from zoofleet._media.drawing.palette import voc_palette
-from zoofleet._media.image.png import decode_png, encode_png
-from zoofleet._values.outcomes.base import (
-    Legend,
-    OutcomeKind,
-    UInt8,
-    Viewable,
-    categories_of,
-    sampled,
-)
+from zoofleet._media.label_maps import EncodedMap, count_pixels
+from zoofleet._values.outcomes.base import Lazy, Legend, OutcomeKind, UInt8, categories_of, sampled
+from zoofleet._wire.splice import bytes_field
 from zoofleet.v1 import vision_pb2
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Segmentation(Viewable):
+class Segmentation(Lazy[EncodedMap]):
     """A label for each pixel.
 
     Attributes:
@@ -39,11 +33,7 @@ class Segmentation(Viewable):
 
     def to_proto(self) -> vision_pb2.Segmentation:
         """Return the message of the same name, with the label map as a palette PNG."""
-        height, width = self.label_map.shape
-        image = Image.fromarray(self.label_map)
-        image.putpalette(voc_palette().tobytes())
-        label_map = encode_png(image)
-        return vision_pb2.Segmentation(width=width, height=height, label_map=label_map, categories=self.categories)
+        return _message(EncodedMap.of(self.label_map), self.categories)
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.Segmentation) -> Segmentation:
@@ -52,7 +42,13 @@ class Segmentation(Viewable):
         Raises:
             DataLossError: the label map is no palette PNG of the stated size.
         """
-        return cls(decode_png(proto.label_map, proto.width, proto.height, mode="P"), tuple(proto.categories))
+        encoded = EncodedMap(proto.height, proto.width, proto.label_map, proto.pixel_counts[:])
+        categories = tuple(proto.categories[:])
+        if encoded.is_whole():
+            return cls._of_encoded(encoded, categories=categories)
+        label_map = encoded.decode()  # workers before 0.7 send no counts
+        encoded = replace(encoded, pixel_counts=count_pixels(label_map))
+        return cls._of_encoded(encoded, label_map=label_map, categories=categories)
 
     def _table(self) -> dict[str, Any]:
         found, counts = np.unique(self.label_map, return_counts=True)
@@ -64,16 +60,80 @@ class Segmentation(Viewable):
         return render.draw_label_map(image, label_map, names, has_background=not names or has_background(names))
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class LabelMapBatch:
+    """N encoded label maps, with the methods of `OutcomeBatch`.
+
+    Attributes:
+        maps: the N maps.
+        names: all categories of the model, by label.
+    """
+
+    maps: Sequence[EncodedMap]
+    names: tuple[str, ...]
+
+    @classmethod
+    def joined(cls, batches: Sequence[LabelMapBatch]) -> LabelMapBatch:
+        """Concatenate one or more batches of one task."""
+        return cls([each for batch in batches for each in batch.maps], batches[0].names)
+
+    @property
+    def nbytes(self) -> int:
+        """About the size of the messages."""
+        return sum(len(each.png) for each in self.maps) + len(self.maps) * len("".join(self.names))
+
+    def outcome(self, item: int) -> Segmentation:
+        """Return the outcome of one item."""
+        return Segmentation._of_encoded(self.maps[item], categories=self.names)
+
+    def fields(self) -> list[bytes]:
+        """Return each outcome as a serialized field of `Result`."""
+        names = vision_pb2.Segmentation(categories=self.names).SerializeToString()
+        number = vision_pb2.Result.SEGMENTATION_FIELD_NUMBER
+        return [bytes_field(number, _message(each, ()).SerializeToString() + names) for each in self.maps]
+
+    def columns(self) -> dict[str, Any]:
+        """Return the values of the outcomes' records as `pyarrow` arrays of length N, by key."""
+        import pyarrow as pa
+
+        pixels = [list(_pixels(each.pixel_counts, self.names).items()) for each in self.maps]
+        return {
+            "task": pa.repeat("segment", len(self.maps)),
+            "image_size": pa.array([(each.height, each.width) for each in self.maps], pa.list_(pa.int32())),
+            "pixels": pa.array(pixels, pa.map_(pa.string(), pa.int64())),
+        }
+
+
+def _stored(outcome: Segmentation) -> EncodedMap:
+    return outcome._encoded or EncodedMap.of(outcome.label_map)
+
+
+def _message(encoded: EncodedMap, categories: Sequence[str]) -> vision_pb2.Segmentation:
+    return vision_pb2.Segmentation(
+        width=encoded.width,
+        height=encoded.height,
+        label_map=encoded.png,
+        categories=categories,
+        pixel_counts=encoded.pixel_counts,
+    )
+
+
+def _pixel_counts(outcome: Segmentation) -> Sequence[int]:
+    return count_pixels(outcome.label_map) if outcome._is_decoded("label_map") else _stored(outcome).pixel_counts
+
+
+def _pixels(counts: Sequence[int], names: Sequence[str]) -> dict[str, int]:
+    return {names[i] if i < len(names) else str(i): count for i, count in enumerate(counts) if count}
+
+
 def _record(outcome: Segmentation) -> dict[str, Any]:
-    labels, counts = np.unique(outcome.label_map, return_counts=True)
-    names = [outcome.categories[i] if i < len(outcome.categories) else str(i) for i in labels.tolist()]
-    pixels = dict(zip(names, counts.tolist(), strict=True))
-    return {"task": "segment", "image_size": outcome.label_map.shape, "pixels": pixels}
+    size = (encoded.height, encoded.width) if (encoded := outcome._encoded) else outcome.label_map.shape
+    return {"task": "segment", "image_size": size, "pixels": _pixels(_pixel_counts(outcome), outcome.categories)}
 
 
 def _summary(outcome: Segmentation) -> str:
-    labels = np.unique(outcome.label_map).tolist()
-    return ", ".join(outcome.categories[label] for label in labels if 0 < label < len(outcome.categories))
+    objects = zip(outcome.categories[1:], _pixel_counts(outcome)[1:], strict=False)
+    return ", ".join(name for name, count in objects if count)
 
 
 KIND: Final = OutcomeKind(
@@ -82,5 +142,6 @@ KIND: Final = OutcomeKind(
     ("image_size", "pixels", "label_map"),
     _record,
     _summary,
-    attachment=lambda outcome: outcome.to_proto().label_map,
+    encode=lambda outcome, _: _message(_stored(outcome), outcome.categories),
+    attachment=lambda outcome: _stored(outcome).png,
 )

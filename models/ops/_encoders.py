@@ -1,0 +1,114 @@
+"""Kernels that encode a worker's masks and label maps without the GIL. They take NumPy arrays.
+
+Shapes: N images, K masks of all images, M x M samples of a mask, E prototypes of h x w cells, H x W pixels.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from array import array
+from collections.abc import Callable, Sequence
+from itertools import chain, pairwise
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from zoofleet._media.label_maps import EncodedMap
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.models.ops import _library
+
+_Array: TypeAlias = npt.NDArray[Any]
+
+_MASK_BYTES: Final = 16 * 1024
+"""The initial capacity per mask. A batch that needs more is encoded twice."""
+
+
+class Masks(NamedTuple):
+    """K encoded masks.
+
+    Attributes:
+        rles: (K,) objects, the bytes of COCO's compressed run lengths.
+        areas: int64 (K,), in pixels.
+    """
+
+    rles: npt.NDArray[np.object_]
+    areas: npt.NDArray[np.int64]
+
+
+def paste_batch(masks: _Array, boxes: _Array, sizes: _Array) -> Masks:
+    """Do as `paste_masks_to_rle`, for masks (K, M, M) over boxes (K, 4) in images of different sizes (K, 2)."""
+    count, side = masks.shape[:2]
+    arrays = _dense(masks, "f4", count, side, side), _dense(boxes, "f4", count, 4), _dense(sizes, "i8", count, 2)
+    return _encode(_library.cpu.zoofleet_paste_batch_to_rle, (count, side), arrays, count)
+
+
+def prototype_masks(
+    prototypes: _Array, sizes: _Array, edges: _Array, images: _Array, coefficients: _Array, boxes: _Array
+) -> Masks:
+    """Encode where weighted sums of prototypes are positive within boxes.
+
+    Args:
+        prototypes: (N, E, h, w).
+        sizes: (N, 2), each image's height and width.
+        edges: (N, 4), each image's x0, y0, x1, y1 in cells.
+        images: (K,), each mask's image.
+        coefficients: (K, E).
+        boxes: (K, 4), x0, y0, x1, y1 in pixels of the image.
+    """
+    count, (image_count, channels, height, width) = len(images), prototypes.shape
+    params = _library.PrototypeParams(count, image_count, channels, height, width)
+    arrays = (
+        np.ascontiguousarray(prototypes, "f4"),
+        _dense(sizes, "i8", image_count, 2),
+        _dense(edges, "f8", image_count, 4),
+        _dense(images, "i8", count),
+        _dense(coefficients, "f4", count, channels),
+        _dense(boxes, "f4", count, 4),
+    )
+    return _encode(_library.cpu.zoofleet_prototype_masks_to_rle, (ctypes.byref(params),), arrays, count)
+
+
+def encode_label_maps(labels: npt.NDArray[np.uint8], maps: Sequence[tuple[int, int, int]]) -> list[EncodedMap]:
+    """Encode the maps in an array, given each one's first position, H and W. They decode like `EncodedMap.of`'s."""
+    labels, count, layout = np.ascontiguousarray(labels, np.uint8), len(maps), array("q", chain(*maps))
+    pixels, classes = _zeros(256 * count), _zeros(count)
+    arguments = labels.ctypes.data, labels.size, _address(layout), count, _address(pixels), _address(classes)
+    streams = _call(_library.cpu.zoofleet_compress_label_maps, arguments, count, labels.size // 2 + 256 * count)
+    return [
+        EncodedMap.of_stream(height, width, streams[at], pixels[256 * at : 256 * at + classes[at]].tolist())
+        for at, (_, height, width) in enumerate(maps)
+    ]
+
+
+def _zeros(count: int) -> array[int]:
+    return array("q", bytes(8 * count))
+
+
+def _address(values: array[int]) -> int:
+    return values.buffer_info()[0]
+
+
+def _dense(values: _Array, dtype: str, *shape: int) -> _Array:
+    if values.shape != shape:
+        raise InvalidArgumentError(f"the model's masks have an array of shape {values.shape}; accepted: {shape}")
+    return np.ascontiguousarray(values, dtype)
+
+
+def _encode(kernel: Callable[..., int], first: Sequence[object], arrays: Sequence[_Array], count: int) -> Masks:
+    areas = np.empty(count, np.int64)
+    arguments = *first, *[each.ctypes.data for each in (*arrays, areas)], torch.get_num_threads()
+    return Masks(np.array(_call(kernel, arguments, count, count * _MASK_BYTES), np.object_), areas)
+
+
+def _call(kernel: Callable[..., int], arguments: Sequence[object], count: int, capacity: int) -> list[bytes]:
+    """Return the `count` strings that a kernel writes. It runs again if they exceed the capacity."""
+    offsets = _zeros(count + 1)
+    while True:
+        buffer = np.empty(capacity, np.uint8)
+        _library.check(kernel(*arguments, buffer.ctypes.data, capacity, _address(offsets)))
+        if offsets[-1] <= capacity:
+            data = buffer[: offsets[-1]].tobytes()
+            return [data[start:end] for start, end in pairwise(offsets)]
+        capacity = offsets[-1]

@@ -12,7 +12,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from zoofleet._serving.auth.access import Access
 from zoofleet._serving.auth.limits import server_options
 from zoofleet._serving.handlers import SERVER_OPTIONS
-from zoofleet._serving.server.allocator import keep_returning, share_heap
+from zoofleet._serving.server.allocator import keep_returning, reuse_message_blocks
 from zoofleet._serving.server.interceptors import interceptors
 from zoofleet._serving.server.lifecycle import LIVENESS, Parts, in_order, serve_until_signal, together
 from zoofleet._serving.server.listening import listen
@@ -328,5 +328,5 @@ async def serve(config: SchedulerConfig, weights_home: WeightsHome | None = None
     Raises:
         UnavailableError: the address is taken or not this machine's.
     """
-    share_heap()
+    reuse_message_blocks()
     await serve_until_signal(Scheduler(config, weights_home))

@@ -7,15 +7,17 @@ import itertools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 import grpc.aio
 from google.protobuf import empty_pb2
 
 from zoofleet._serving.handlers import aborting, check_first
+from zoofleet._values.attachments import attachments_of, messages_of
 from zoofleet._values.segment_items import CUTTING_LEVEL
 from zoofleet._wire import pages
-from zoofleet._wire.levels import LEVEL, check_known, unwrap
+from zoofleet._wire.levels import ATTACHED_RESULTS, LEVEL, check_known, unwrap
 from zoofleet._wire.limits import BATCHES_KEY
 from zoofleet._wire.names import parse_job_name
 from zoofleet._wire.parts import completed, cut
@@ -130,7 +132,13 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
             worker.level >= CUTTING_LEVEL for worker in self._fleet.able(pool=spec.job.pool)
         ):
             spec.job.feature_level = max(spec.job.feature_level, CUTTING_LEVEL)
-        return Upload(self._queue, self._broken_uploads, self._config, spec, may_resume=may_resume)
+
+        def may_attach() -> bool:
+            return all(worker.level >= ATTACHED_RESULTS for worker in self._fleet.able())
+
+        return Upload(
+            self._queue, self._broken_uploads, self._config, spec, may_resume=may_resume, may_attach=may_attach
+        )
 
     async def _close(self, upload: Upload) -> None:
         """Drop or leave what an upload has staged, to the end also where its caller goes meanwhile."""
@@ -183,6 +191,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
                         record, results = await self._queue.read_results(job_id, 0)
                         if record.finished:
                             is_whole = record.outcome == jobs_pb2.Job.STATE_SUCCEEDED and reach_end(results)
+                            is_whole &= not any(_attached(record, result) for result in results)
                             return [result.data for result in results] if is_whole else ()
                     if self._closing:
                         return ()
@@ -292,7 +301,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
                 with self._following(job_id) as change:  # before the state is read, so that no change is missed
                     while True:
                         job, results = await self._read(job_id, after)
-                        for response in _responses(results, scope, "", in_batches=request.accepts_batches):
+                        async for response in self._with_files(job, results, request):
                             yield response
                         after = results[-1].position if results else after
                         if reach_end(results):
@@ -303,6 +312,39 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
             if job.state in (jobs_pb2.Job.STATE_CANCELLED, jobs_pb2.Job.STATE_FAILED):
                 async for response in self._read_missing(job_id, cursor, in_batches=request.accepts_batches):
                     yield response
+
+    async def _with_files(
+        self, job: JobRecord, results: Sequence[StoredResult], request: jobs_pb2.ReadResultsRequest
+    ) -> AsyncIterator[Any]:
+        """Yield the responses for some results. Attachments precede their result, or are put back into it."""
+        scope, files, start = f"results {job.job_id}", self._queue.attachments, 0
+        has_saved = request.accepts_attachments and request.saved_cursor and job.output is None
+        saved = pages.decode_number("saved_cursor", scope, request.saved_cursor) if has_saved else 0
+        respond = partial(_responses, scope=scope, prefix="", in_batches=request.accepts_batches)
+        for place, stored in enumerate(results if job.has_attachments else ()):
+            if stored.position <= saved or (result := _attached(job, stored)) is None:
+                continue
+            for response in respond(results[start:place]):
+                yield response
+            if stored.position <= job.dropped_files:
+                raise _dropped(job)
+            data, start = stored.data if request.accepts_attachments else await files.inlined(job, result), place + 1
+            for each in attachments_of(result):
+                for response in await asyncio.to_thread(messages_of, each.name, await files.read(job, each)):
+                    yield response
+            for response in respond([StoredResult(stored.position, data)]):
+                yield response
+        for response in respond(results[start:]):
+            yield response
+
+    async def ReleaseResults(  # noqa: D102, N802
+        self, request: jobs_pb2.ReleaseResultsRequest, context: _Context
+    ) -> jobs_pb2.ReleaseResultsResponse:
+        async with aborting(context):
+            job = await self._get(parse_job_name(request.name))
+            position = pages.decode_number("cursor", f"results {job.job_id}", request.cursor) if request.cursor else 0
+            await self._queue.attachments.release(job.job_id, position)
+            return jobs_pb2.ReleaseResultsResponse()
 
     async def _read(self, job_id: str, after: int) -> tuple[JobRecord, list[StoredResult]]:
         """Return a job that the caller sees, and its next results."""
@@ -370,6 +412,20 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
         change.clear()
         if self._closing:
             raise UnavailableError("the scheduler is shutting down; try again")
+
+
+def _attached(job: JobRecord, stored: StoredResult) -> vision_pb2.Result | None:
+    """Return a stored result if it has attachments."""
+    result = vision_pb2.Result.FromString(stored.data) if job.has_attachments else None
+    return result if result is not None and attachments_of(result) else None
+
+
+def _dropped(job: JobRecord) -> FailedPreconditionError:
+    place = f"its output, {job.spec.output.uri}" if job.output else "the folder that a command has saved them to"
+    return FailedPreconditionError(
+        f"the flows or label maps of jobs/{job.job_id} are only in {place}, because they were too large to keep; read "
+        "them there, or run the job again with a new output folder"
+    )
 
 
 def _check_own(job: JobRecord) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
@@ -15,13 +14,16 @@ import grpc.aio
 from zoofleet import errors
 from zoofleet._inputs.ranges import MAX_STEP_BYTES
 from zoofleet._storage.storage import Storage
+from zoofleet._values.attachments import FilePart
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
 from zoofleet._wire.tracing import trace_of
 from zoofleet.errors import ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.dispatch.inbox import Inbox
 from zoofleet.scheduler.dispatch.task_stream import Chunk
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet.scheduler.queue.attachments import is_output_name
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.ranges import Commit, Committed
 from zoofleet.scheduler.queue.records import RANGE_MARK, JobRecord, ReadyResult
@@ -113,9 +115,12 @@ class LeasedRange:
         trace = trace_of(self._chunk.span) if self._chunk.span is not None else ""
         return (("traceparent", trace),) if trace else ()
 
-    async def _receive(self, call: Any, held: AsyncExitStack) -> ranges_pb2.RangeStep:
+    async def _receive(self, call: Any, held: AsyncExitStack, inbox: Inbox | None = None) -> ranges_pb2.RangeStep:
         blocks: list[bytes] = []
         while (response := await call.read()) is not grpc.aio.EOF:
+            if inbox is not None and isinstance(response, FilePart):
+                await inbox.add(response)
+                continue
             if response.is_started:
                 self._on_started()
                 continue
@@ -128,20 +133,21 @@ class LeasedRange:
                 raise DeclinedError(f"a step has more than {MAX_STEP_BYTES} bytes")
         raise DeclinedError("it violated the gRPC API: the call ended before the range")
 
-    async def _store(self, job: JobRecord, step: ranges_pb2.RangeStep, stage: str) -> Committed:
-        """Store a step's files under names that readers ignore, and commit it."""
+    async def _store(self, job: JobRecord, step: ranges_pb2.RangeStep, stage: str, sent: str = "") -> Committed:
+        """Store a step's files under names that readers ignore, and commit it. `sent` is its attachments' stage."""
         commit = Commit(self._cursor, step)
         if not step.sha256:  # a part of JSON Lines without frames has no bytes
             return await self._commit(job, commit)
-        for name in step.files:  # a worker must not choose what the scheduler overwrites
-            if not re.fullmatch(rf"(?:_zoofleet/)?[a-z_]+/{stage}-[\w.-]+", name, re.ASCII):
-                raise DeclinedError(f"it violated the gRPC API: a file is named {name[:200]!r}")
+        for name in step.files:
+            check_name(name, stage)
         await self._staged(job, lambda staging: staging.write(stage, step.part, step.files))
         results = step.item_count * len(job.spec.tasks)
         part = staged_entry(stage, len(step.part), step.sha256, results, step.error_count, has_files=bool(step.files))
         if step.HasField("video"):  # the job counts segments, and its output counts frames
             part |= {"segment_results": results, "result_count": step.video.row_count}
             part["error_count"] = step.video.row_error_count
+        if sent:
+            part["sent"] = sent
         reference, blob_bytes = await persist(lambda: self._queue.keep_results(self._lease, step.results))
         try:
             return await self._commit(job, replace(commit, part=part, reference=reference, blob_bytes=blob_bytes))
@@ -172,6 +178,12 @@ class LeasedRange:
             if not await persist(lambda: self._queue.retry(self._lease, [wait])):
                 return
         await persist(lambda: self._queue.fail(job.job_id, error))
+
+
+def check_name(name: str, stage: str) -> None:
+    """Raise DeclinedError unless a file is a stage's own: a worker must not choose what the scheduler overwrites."""
+    if not is_output_name(name, stage):
+        raise DeclinedError(f"it violated the gRPC API: a file is named {name[:200]!r}")
 
 
 async def persist(step: Callable[[], Awaitable[_T]]) -> _T:

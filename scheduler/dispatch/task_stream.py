@@ -20,8 +20,10 @@ from zoofleet._catalog import ModelName
 from zoofleet._inputs.retries import is_throttled, retry_after
 from zoofleet._inputs.staged import label_result, short_status
 from zoofleet._serving.faults import fault
+from zoofleet._values.attachments import FilePart, deserializer, is_dense
 from zoofleet._values.segment_items import mark_last_result
 from zoofleet._values.verdict import errors_of, row_count_of
+from zoofleet._wire.backoff import backoff
 from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
@@ -33,6 +35,8 @@ from zoofleet._wire.status import DETAILS_KEY, error_result, from_rpc_error
 from zoofleet._wire.tracing import trace_of
 from zoofleet._wire.traffic import BULK_METADATA, EACH_ITEM, name_metadata, tenant_metadata
 from zoofleet.errors import InternalError, ItemTooLargeError, UnavailableError, ZoofleetError
+from zoofleet.scheduler.dispatch.inbox import Inbox
+from zoofleet.scheduler.queue.attachments import Attachments, is_blob_name, prefix_of
 from zoofleet.scheduler.queue.job_policy import weight_of
 from zoofleet.scheduler.queue.records import Lease, LeasedItem, ReadyResult
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
@@ -68,6 +72,8 @@ class Chunk:
         owner: the fields of an item that name its tenant and its job, serialized.
         weight: for how many plain items each of its items is taken.
         is_video: whether its items are segments of videos.
+        is_dense: whether its task gives flows or label maps.
+        attaches: whether large ones go to the blob store.
         waiting: its items that have no result yet, by index.
         waiting_bytes: the size of those items together.
         committed: the number of results that are committed.
@@ -86,6 +92,8 @@ class Chunk:
     owner: bytes = field(init=False)
     weight: int = field(init=False)
     is_video: bool = field(init=False)
+    is_dense: bool = field(init=False)
+    attaches: bool = False
     waiting: dict[int, LeasedItem] = field(init=False)
     waiting_bytes: int = field(init=False)
     committed: int = 0
@@ -100,10 +108,16 @@ class Chunk:
         task = vision_pb2.Task.FromString(self.lease.task)
         self.model, self.digest, self.weight = task.model, task_digest(task), weight_of(task)
         self.model_name, self.is_video = task.model_name, task.HasField("video")
+        self.is_dense = is_dense(task)
         job = vision_pb2.Item(job=job_name(self.lease.job_id), is_listed=self.lease.is_listed)
         self.owner = string_field(vision_pb2.Item.TENANT_FIELD_NUMBER, self.lease.tenant) + job.SerializeToString()
         self.waiting = {item.index: item for item in self.lease.items}
         self.waiting_bytes = sum(item.size for item in self.lease.items)
+
+    def accept_attachments(self) -> None:
+        """Keep large results out of Redis. An older worker ignores this, and sends them in the result."""
+        self.attaches = True
+        self.owner += string_field(vision_pb2.Item.ATTACHMENT_PREFIX_FIELD_NUMBER, prefix_of(self.lease))
 
     def trace_first(self) -> None:
         """Have the worker write the stages of the first item's run into the chunk's trace, for all of them."""
@@ -180,6 +194,7 @@ class TaskStream:
         first: the lease of the first chunk, whose task all others have.
         on_result: called with each chunk for which a message has results.
         on_end: called once when the stream has ended, unless it was cancelled.
+        attachments: stores those of the results.
     """
 
     def __init__(
@@ -188,7 +203,9 @@ class TaskStream:
         first: Lease,
         on_result: Callable[[Chunk], None],
         on_end: Callable[[TaskStream, StreamEnd], None],
+        attachments: Attachments,
     ) -> None:
+        self._attachments = attachments
         self.task = vision_pb2.Task.FromString(first.task)
         self.chunks: dict[int, Chunk] = {}
         """Chunks with items that have no result yet, by token."""
@@ -214,7 +231,7 @@ class TaskStream:
         self._call: grpc.aio.StreamStreamCall[Any, Any] = channel.stream_stream(
             self._kind.path,
             request_serializer=passing_bytes(self._kind.request.SerializeToString),
-            response_deserializer=self._kind.response.FromString,
+            response_deserializer=deserializer(self._kind.response),
         )(metadata=(*traffic, *name_metadata(self._name), *tenant_metadata(EACH_ITEM)))
         vision: vision_pb2_grpc.VisionAsyncStub = vision_pb2_grpc.VisionStub(channel)
         self._cancel_items = vision.CancelItems
@@ -308,8 +325,13 @@ class TaskStream:
 
     async def _read(self) -> None:
         joiner = Joiner(vision_pb2.Result, _MAX_RESULT_BYTES)
+        inbox = Inbox(self._store)
         try:
             async for response in self._call:
+                if isinstance(response, FilePart):
+                    await inbox.add(response)
+                    continue
+                await inbox.flush()
                 self._takes_batches |= response.HasField("batch")
                 self._settle(joiner.take(response))
             end = StreamEnd(None)
@@ -326,8 +348,22 @@ class TaskStream:
         except Exception:  # noqa: BLE001 - what cannot be read must run again
             self._call.cancel()
             end = StreamEnd(fault(f"reading results of {self.task.model}"))
+        finally:
+            inbox.close()
         self._writer.cancel()
         self._on_end(self, end)
+
+    async def _store(self, name: str, file: bytes) -> None:
+        """Write an attachment to the blob store, retrying for as long as its chunk is wanted."""
+        pauses = backoff(0.2, 10.0)
+        for lease in [each.lease for each in self.chunks.values() if is_blob_name(name, prefix_of(each.lease))]:
+            while lease.token in self.chunks:
+                try:
+                    return await self._attachments.write(lease.job_id, name, file)
+                except ZoofleetError as error:
+                    _log.warning("results of jobs/%s are waiting for the blob store: %s", lease.job_id, error)
+                    await asyncio.sleep(next(pauses))
+        return None
 
     def _settle(self, results: Sequence[tuple[str, vision_pb2.Result | ItemTooLargeError]]) -> None:
         """Give a message's results to their chunks."""

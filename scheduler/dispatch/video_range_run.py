@@ -9,23 +9,27 @@ from __future__ import annotations
 import time
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 import grpc.aio
 
 from zoofleet import errors
 from zoofleet._inputs.retries import is_throttled, retry_after
+from zoofleet._values.attachments import deserializer
+from zoofleet._wire.levels import ATTACHED_RESULTS
 from zoofleet._wire.limits import SEGMENT_FRAMES
 from zoofleet._wire.parts import split
 from zoofleet._wire.status import to_status
 from zoofleet.errors import UnavailableError, ZoofleetError
-from zoofleet.scheduler.dispatch.leased_range import DECLINES, DeclinedError, LeasedRange, persist
+from zoofleet.scheduler.dispatch.inbox import Inbox
+from zoofleet.scheduler.dispatch.leased_range import DECLINES, DeclinedError, LeasedRange, check_name, persist
 from zoofleet.scheduler.dispatch.task_stream import StreamEnd
 from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
 from zoofleet.scheduler.queue.range_state import RANGE_SECONDS
 from zoofleet.scheduler.queue.ranges import Commit, Committed
 from zoofleet.scheduler.queue.records import JobRecord, ReadyResult
-from zoofleet.v1 import ranges_pb2, ranges_pb2_grpc, vision_pb2
+from zoofleet.v1 import ranges_pb2, vision_pb2
 
 _MAX_SPAN_FRAMES: Final = 4096
 _RESULT_BYTES: Final = 4096
@@ -41,6 +45,8 @@ class VideoRangeRun(LeasedRange):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._start = time.monotonic()
+        self._sent = ""
+        """The stage of the lease whose worker has sent the span's flows."""
 
     async def run(self) -> StreamEnd | None:
         """Return None once the lease has ended, or how the worker's call ended if the lease must be released.
@@ -70,7 +76,9 @@ class VideoRangeRun(LeasedRange):
         if awaited and (self._cursor or not self._range.video.span):
             await self._wait(job, awaited, self._cursor)
             return
-        if staged := self._cursor:
+        # An older worker cannot encode results with attachments, so it analyzes the span again.
+        if (staged := self._cursor) and (not request.accepts_attachments or self._worker.level >= ATTACHED_RESULTS):
+            self._sent = staged.removesuffix("-analyzed") if request.accepts_attachments else ""
             request.analyzed = await self._staged(job, lambda staging: staging.read(staged))
         while await self._attempt(job, request):
             pass
@@ -81,12 +89,12 @@ class VideoRangeRun(LeasedRange):
     async def _attempt(self, job: JobRecord, request: ranges_pb2.VideoWork) -> bool:
         """Call the worker, and return whether to call it again with the changed request."""
         async with AsyncExitStack() as held:
-            step = await self._call(request, held)
+            step = await self._call(job, request, held)
             if step.video.HasField("retry"):
                 request.retries = False
                 return not await self._retry(vision_pb2.Result(error=step.video.retry))
             if request.HasField("handover"):
-                await self._store(job, step, f"{request.stage}-0")
+                await self._store(job, step, f"{request.stage}-0", self._sent)
                 self._queue.counts.ranges["worker"] += 1
                 return False
             request.analyzed = step.video.analyzed
@@ -100,6 +108,7 @@ class VideoRangeRun(LeasedRange):
         workers = max(len(self._context.fleet.view), 1)
         rate = expected_rate(self._worker.item_seconds, [task.model for task in job.spec.tasks])
         part_frames = self._config.output_part_bytes // (_RESULT_BYTES * len(job.spec.tasks))
+        has_flows = any(task.HasField("estimate_flow") for task in job.spec.tasks)
         request = ranges_pb2.VideoWork(
             job=self._spec(job),
             range=self._range,
@@ -109,6 +118,7 @@ class VideoRangeRun(LeasedRange):
             worker_count=workers,
             max_item_bytes=self._config.max_item_bytes,
             waiting_count=SEGMENT_FRAMES * job.unread // workers,
+            accepts_attachments=has_flows and job.has_attachments and bool(self._range.video.span),
         )
         if self._lease.attempts >= self._config.max_attempts:
             failure = errors.PoisonItemError(f"{self._lease.attempts} attempts at these frames have crashed a worker")
@@ -124,17 +134,31 @@ class VideoRangeRun(LeasedRange):
         request.handover = found[names[-1]] if names else self._range.video.start
         return ""
 
-    async def _call(self, request: ranges_pb2.VideoWork, held: AsyncExitStack) -> ranges_pb2.RangeStep:
+    async def _call(self, job: JobRecord, request: ranges_pb2.VideoWork, held: AsyncExitStack) -> ranges_pb2.RangeStep:
         if request.analyzed:  # the device has nothing to do for it
             self._on_started()
-        stub: Any = ranges_pb2_grpc.RangesStub(self._channel)
+        elif request.accepts_attachments:
+            self._sent = request.stage
+            await self._staged(job, lambda staging: staging.expect_flows(request.stage))
+        run: Any = self._channel.stream_stream(
+            "/zoofleet.v1.Ranges/RunVideoRange",
+            request_serializer=ranges_pb2.RunVideoRangeRequest.SerializeToString,
+            response_deserializer=deserializer(ranges_pb2.RunVideoRangeResponse),
+        )
         parts = [ranges_pb2.RunVideoRangeRequest(part=part) for part in split("", request.SerializeToString())]
-        call = stub.RunVideoRange(iter(parts), metadata=self._metadata())
+        call, inbox = run(iter(parts), metadata=self._metadata()), Inbox(partial(self._write_file, job, request.stage))
         self._chunk.sent = True
         try:
-            return await self._receive(call, held)
+            step = await self._receive(call, held, inbox)
+            await inbox.flush()
+            return step
         finally:
             call.cancel()
+            inbox.close()
+
+    async def _write_file(self, job: JobRecord, stage: str, name: str, file: bytes) -> None:
+        check_name(name, stage)
+        await self._staged(job, lambda staging: staging.write_file(name, file))
 
     async def _retry(self, failed: vision_pb2.Result) -> bool:
         """End the lease so that the range runs again later. Return False if it has no retries left."""

@@ -18,6 +18,7 @@ from google.rpc import status_pb2
 
 from zoofleet import errors
 from zoofleet._serving.faults import fault
+from zoofleet._values.attachments import MIN_BYTES
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import error_result, to_status
@@ -361,12 +362,15 @@ class WorkerLink:
         self._chunks[lease.token] = chunk
         if self._closed:  # the link was closed while Redis answered
             self._hand_back(chunk, Cause.INNOCENT)
-        elif lease.is_range or any(item.blob for item in lease.items):
+        elif lease.is_range or self._may_attach(chunk) or any(item.blob for item in lease.items):
             fetching = asyncio.create_task(self._run_range(chunk) if lease.is_range else self._fetch(chunk))
             self._fetching[lease.token] = fetching
             fetching.add_done_callback(lambda _: self._fetching.pop(lease.token))
         else:
             self._send_chunk(chunk)
+
+    def _may_attach(self, chunk: Chunk) -> bool:
+        return chunk.is_dense and bool(self._config.blob_uri)
 
     def _trace(self, chunk: Chunk) -> None:
         lease = chunk.lease
@@ -381,6 +385,9 @@ class WorkerLink:
     async def _fetch(self, chunk: Chunk) -> None:
         """Read those of a chunk's items that are in the blob store, however long that is away, and send the chunk."""
         try:
+            with suppress(ZoofleetError):  # results without attachments suit any job
+                if self._may_attach(chunk) and (await self._queue.get(chunk.lease.job_id)).has_attachments:
+                    chunk.accept_attachments()
             await fetch_blobs(self._queue, chunk, lambda: chunk.lease.token in self._chunks)
         except Exception:  # noqa: BLE001 - what cannot be read must come back
             self._hand_back(chunk, Cause.FAULT, fault("reading items from the blob store"))
@@ -422,7 +429,7 @@ class WorkerLink:
         try:
             stream = self._streams.get(lease.stream)
             if stream is None:
-                stream = TaskStream(self._channel, lease, self._on_result, self._on_end)
+                stream = TaskStream(self._channel, lease, self._on_result, self._on_end, self._queue.attachments)
                 self._streams[lease.stream] = stream
             if chunk.span is not None:
                 chunk.trace_first()
@@ -504,6 +511,9 @@ class WorkerLink:
         async with chunk.lock:
             outcomes, chunk.ready, chunk.ready_bytes = chunk.ready, [], 0
             try:
+                for place, each in enumerate(outcomes if chunk.attaches else ()):
+                    if chunk.is_video or len(each.data) >= MIN_BYTES:
+                        outcomes[place] = await self._queue.attachments.detached(chunk.lease, each)
                 if outcomes:
                     await self._persist(chunk, lambda: self._store_outcomes(chunk.lease, outcomes))
                     chunk.committed += len(outcomes)

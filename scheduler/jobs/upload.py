@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -14,9 +14,11 @@ from zoofleet._outputs.updates.model_history import Naming
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet._values.attachments import is_dense
 from zoofleet._values.recordings import check_recording
 from zoofleet._values.segment_items import CUTTING_LEVEL, mark_sampling
 from zoofleet._wire.kinds import precision_of, resolve_all
+from zoofleet._wire.levels import ATTACHED_RESULTS
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet._wire.names import check_pool
 from zoofleet._wire.parts import Joiner
@@ -73,6 +75,7 @@ class Upload:
         config: the scheduler's limits.
         spec: what the client asks for.
         may_resume: whether the client can go on with an upload that broke off.
+        may_attach: returns whether the fleet is new enough for results with attachments.
         amended: for dead letters, the output and columns of the job that they came from, with `output.amends` set.
 
     Raises:
@@ -89,7 +92,9 @@ class Upload:
         *,
         may_resume: bool = False,
         amended: jobs_pb2.Job | None = None,
+        may_attach: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._may_attach = may_attach
         self._queue = queue
         self._broken = broken
         self._config = config
@@ -252,6 +257,8 @@ class Upload:
             self._spec.feature_level = max(self._spec.feature_level, _TABLE_LEVEL)
         if self._spec.manifest_uri and self._spec.feature_level >= CUTTING_LEVEL:  # uploads are cut by their client
             mark_sampling(self._spec.tasks)
+        if any(map(is_dense, self._spec.tasks)) and self._may_attach():
+            self._spec.feature_level = max(self._spec.feature_level, ATTACHED_RESULTS)
         if not self._known and not self._spec.manifest_uri:
             await self._skipped.store_inventory(self._job_id)
         if self._unnamed.warning:

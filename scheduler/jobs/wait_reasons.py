@@ -48,6 +48,8 @@ class WaitReasons:
             reason = next((reason for need in to_run[job.job_id] if (reason := reasons[need])), None)
             if job.paused:
                 reason = FailedPreconditionError("the job is paused; resume it")
+            elif job.waits_for_output and job.output is None:
+                reason = UnavailableError("the job waits until the command that follows it has saved its results")
             elif job.outcome not in FINISHED and job.output is not None and job.output.error is not None:
                 reason = UnavailableError(f"the output cannot be written: {job.output.error.message}")
             if job.hindrance is not None and not job.paused:

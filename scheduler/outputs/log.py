@@ -11,11 +11,12 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
+from zoofleet._values.attachments import attachments_of
 from zoofleet.scheduler.queue.job_reader import IN_OUTPUT, reach_end
 from zoofleet.scheduler.queue.output_state import PartRule
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
-from zoofleet.v1 import jobs_pb2
+from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _MISSING_PREFIX: Final = "c"
 
@@ -65,13 +66,21 @@ async def read_slice(queue: Queue, job: JobRecord, cursor: str, rule: PartRule) 
     results: list[bytes] = []
     size = missing = 0
     async with aclosing(_follow(queue, job, cursor)) as entries:
-        async for result, cursor in entries:
+        async for stored, cursor in entries:
+            result, file_bytes = await _with_files(queue, job, stored) if job.has_attachments else (stored, 0)
             results.append(result)
-            size += len(result)
+            size += len(stored) + file_bytes
             missing += cursor.startswith(_MISSING_PREFIX)
             if len(results) >= rule.results or size >= rule.bytes:
                 return Slice(tuple(results), cursor, complete=True, missing=missing)
     return Slice(tuple(results), cursor, complete=job.finished, last=job.finished, missing=missing)
+
+
+async def _with_files(queue: Queue, job: JobRecord, stored: bytes) -> tuple[bytes, int]:
+    """Return a result and the size of its attachments. Only a segment keeps those, to be read frame by frame."""
+    result = vision_pb2.Result.FromString(stored)
+    size = sum(each.size_bytes for each in attachments_of(result))
+    return await queue.attachments.inlined(job, result) if result.HasField("attachment") else stored, size
 
 
 async def _follow(queue: Queue, job: JobRecord, cursor: str) -> AsyncGenerator[tuple[bytes, str]]:

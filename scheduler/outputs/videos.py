@@ -16,9 +16,10 @@ from google.protobuf.message import DecodeError
 
 from zoofleet._outputs.parts import BREATH, rows_of_frame
 from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet._values.attachments import attachments_of
 from zoofleet._values.results import Result
 from zoofleet._values.video import FrameResults
-from zoofleet.errors import DataLossError, ZoofleetError
+from zoofleet.errors import DataLossError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.outputs.log import Slice, read_slice
 from zoofleet.scheduler.queue.output_state import OutputRecord
 from zoofleet.scheduler.queue.queue import Queue
@@ -48,13 +49,14 @@ class FollowedJobs:
         tasks = job.spec.tasks
         if not tasks[0].HasField("video") or job.ranges is not None:
             return None
+        load = self._queue.attachments.loader(job)
         if job.spec.output.amends:  # tracks cannot be continued into a single segment
-            return FramesInOrder((), only_tracked=True)
+            return FramesInOrder((), only_tracked=True, load=load)
         if not any(task.video.track for task in tasks):
-            return FramesInOrder(tasks, only_tracked=True)
+            return FramesInOrder(tasks, only_tracked=True, load=load)
         parts, frames = self._kept.get(job.job_id, (-1, None))
         if frames is None or parts != output.parts:
-            frames, cursor = FramesInOrder(tasks, only_tracked=True), "0"
+            frames, cursor = FramesInOrder(tasks, only_tracked=True, load=load), "0"
             for _ in range(output.parts):
                 part = await read_slice(self._queue, job, cursor, output.rule)
                 await asyncio.to_thread(_pass_over, part, frames)
@@ -75,7 +77,9 @@ class FollowedJobs:
 
 
 def _pass_over(part: Slice, frames: FramesInOrder) -> None:
-    for _ in read_frames(part.results, frames, last=part.last):
+    # Attachments may have been dropped, and no tracks depend on them.
+    results = (each for each in part.results if not attachments_of(vision_pb2.Result.FromString(each)))
+    for _ in read_frames(results, frames, last=part.last):
         time.sleep(BREATH)
 
 
@@ -100,6 +104,8 @@ def read_frames(
             message.ParseFromString(data)
             for frame in frames.add(message):
                 yield from rows_of_frame(place, frame, arrays=arrays)
+        except UnavailableError:  # an attachment cannot be read, so the part must wait
+            raise
         except (DecodeError, ZoofleetError, ValueError) as error:
             broken = Result(message.item_id, message.model, DataLossError(f"a broken result: {error}"))
             yield from rows_of_frame(place, FrameResults(0, 0.0, (broken,), video=message.item_id), arrays=arrays)

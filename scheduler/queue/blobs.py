@@ -8,6 +8,7 @@ may share a store, and replicas that see different stores notice. The files, und
     used                                  when its schedulers were last there, in seconds since the epoch
     items/{job}/{index}-{random}          a serialized Item without its id
     results/{job}/{first}-{last}-{hash}   a segment: a run of results
+    results/{job}/{job}-{token}-...       an attachment
 
 Custom weights are beside that folder, in `{name}.weights/{digest}-{random}/{part}`, where no version's sweep looks.
 """
@@ -236,6 +237,14 @@ class Blobs:
         if await self._run(lambda: _hash(data)) != digest:
             raise DataLossError(f"the blob store has damaged results of jobs/{job_id}")
         return [StoredResult(position, result) for position, result in enumerate(_unpack(data), int(first))]
+
+    async def put_attachment(self, job_id: str, name: str, data: bytes) -> None:
+        """Write an attachment."""
+        await self._write(await self._open(), [(f"results/{job_id}/{name}", data)])
+
+    async def get_attachment(self, job_id: str, name: str, size: int) -> bytes:
+        """Return an attachment. Raises NotFoundError if it is missing, and ItemTooLargeError if it exceeds `size`."""
+        return await self._read(f"results/{job_id}/{name}", size)
 
     async def put_weights(self, name: str, data: bytes) -> None:
         """Write a part of custom weights."""

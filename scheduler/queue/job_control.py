@@ -12,6 +12,7 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.queue.attachments import Attachments
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.job_reader import JobReader, job_not_found
 from zoofleet.scheduler.queue.stats import Counts
@@ -26,6 +27,7 @@ class JobControl(JobReader):
     def __init__(self, store: Store, config: SchedulerConfig, blobs: Blobs | None = None) -> None:
         super().__init__(store, blobs or Blobs(store, config))
         self._config = config
+        self.attachments = Attachments(store, self._blobs, config)
         self.counts = Counts()
         """What was done with the queue here."""
 

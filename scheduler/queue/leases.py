@@ -32,7 +32,7 @@ from zoofleet.scheduler.queue.records import (
     ReadyResult,
     Reaped,
 )
-from zoofleet.scheduler.queue.retention import make_room
+from zoofleet.scheduler.queue.retention import make_room, make_room_for_blobs
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 
@@ -190,9 +190,11 @@ class Leases(JobControl):
         """
         config = self._config
         fields = [field for result in results for field in (result.index, result.error_field, result.data)]
-        extras = {
+        extras: dict[int | str, object] = {
             each.index: (each.extra_rows, each.extra_errors) for each in results if each.extra_rows or each.extra_errors
         }
+        quota = str(config.max_tenant_blob_bytes)
+        extras |= {f"files {each.index}": (each.files, quota) for each in results if each.files}
         answer = await self._store.run(
             "commit", *lease.fence, config.max_tenant_bytes, config.max_stored_bytes, json.dumps(extras), *fields
         )
@@ -205,6 +207,9 @@ class Leases(JobControl):
                 await self._store.run("spend", lease.job_id, *blobs)
         if isinstance(answer, list):
             self._hand_over(lease.job_id, answer, [result.data for result in results])
+        elif answer == b"BLOBS":
+            if not await make_room_for_blobs(self._store, config, lease.tenant, 0):
+                await self.fail(lease.job_id, self._blobs.full(lease.tenant))
         elif answer != b"OK" and not await make_room(self._store, config, lease.tenant, 0):
             await self.fail(lease.job_id, too_many_bytes(self._config, answer, lease.tenant))
 

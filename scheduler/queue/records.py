@@ -13,6 +13,8 @@ from google.rpc import code_pb2, status_pb2
 
 from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
 from zoofleet._inputs.staged import StagedItem as StagedItem
+from zoofleet._values.attachments import is_dense
+from zoofleet._wire.levels import ATTACHED_RESULTS
 from zoofleet._wire.names import job_name
 from zoofleet.scheduler.queue.output_state import OutputRecord
 from zoofleet.scheduler.queue.range_state import RangeState
@@ -86,7 +88,8 @@ class JobRecord:
         hindrance: why its manifest or its files cannot be read; None if they can.
         paused: whether nothing of it is leased until it is resumed.
         output: how far its output is; None where it has none.
-        waits_for_output: whether nothing of it is leased until more of its results are written.
+        waits_for_output: whether nothing of it is leased until more of its results are written or saved.
+        dropped_files: the position up to which attachments were dropped.
         skipped: `Job.skipped` up to its last item.
         cursor: the `StagedItem.cursor` of that item.
         warnings: the notes on unused parts of its manifest.
@@ -135,6 +138,7 @@ class JobRecord:
     anchor: str = ""
     extra_rows: int = 0
     extra_errors: int = 0
+    dropped_files: int = 0
     item_bytes: int = field(default=0, compare=False)
 
     @classmethod
@@ -184,6 +188,7 @@ class JobRecord:
             anchor=fields.get(b"anchor", b"").decode(),
             extra_rows=number(b"extra_rows"),
             extra_errors=number(b"extra_errors"),
+            dropped_files=number(b"files:dropped"),
             item_bytes=number(b"bytes"),
         )
 
@@ -252,6 +257,11 @@ class JobRecord:
         counts: Counter[str] = Counter(self.skipped.by_reason)
         counts.update(self.ranges.skipped if self.ranges else ())
         return counts
+
+    @property
+    def has_attachments(self) -> bool:
+        """Whether its results may have attachments."""
+        return self.spec.feature_level >= ATTACHED_RESULTS and any(map(is_dense, self.spec.tasks))
 
     @property
     def unfinished_tasks(self) -> list[vision_pb2.Task]:
@@ -478,6 +488,7 @@ class ReadyResult:
         throttled: whether the item's server has asked for that wait.
         extra_rows: its rows minus 1. Only a segment has more or fewer than one.
         extra_errors: its error rows after the first.
+        files: the total size and the names of its attachments, separated by spaces; empty if it has none.
     """
 
     index: int
@@ -488,6 +499,7 @@ class ReadyResult:
     throttled: bool = False
     extra_rows: int = 0
     extra_errors: int = 0
+    files: str = ""
 
     @property
     def error_field(self) -> bytes:

@@ -42,6 +42,7 @@ class Staging:
         self._job_id = job.job_id
         self._folder = job.spec.output.uri
         is_table = job.spec.output.format == jobs_pb2.Output.FORMAT_DELTA
+        self._flows = f"{TABLE_FILES}/flows" if is_table else "flows"
         self._prefix = f"{self._folder}/{TABLE_FILES}/staged-" if is_table else f"{self._folder}/_staged-"
 
     async def run(self, work: Callable[[], _T]) -> _T:
@@ -61,6 +62,15 @@ class Staging:
                     write(File(name, data))
         self._storage.write(self._prefix + stage, part)
 
+    def expect_flows(self, stage: str) -> None:
+        """Note that flows with this stage in their names follow, so that `clean` finds them if no part names them."""
+        require_shared(self._storage, self._job)
+        self._storage.write(self._prefix + stage + _FILES, f"{self._flows}/{stage}-*".encode())
+
+    def write_file(self, name: str, data: bytes) -> None:
+        """Store a label map or flow under its final name."""
+        self._storage.write(f"{self._folder}/{name}", data)
+
     def read(self, stage: str) -> bytes:
         """Return what `write` has stored; no bytes if it is gone."""
         with suppress(NotFoundError), self._storage.open(self._prefix + stage) as file:
@@ -73,6 +83,8 @@ class Staging:
         Raises:
             DataLossError: the part is in neither place.
         """
+        if "sent" in entry:
+            self._storage.delete(self._prefix + entry["sent"] + _FILES)
         if entry["has_files"]:
             self._storage.delete(self._prefix + entry["stage"] + _FILES)
         try:
@@ -88,7 +100,9 @@ class Staging:
         with suppress(NotFoundError), self._storage.open(self._prefix + stage + _FILES) as names:
             for name in names.read().decode().split():
                 if f"/{stage}-" in name and ".." not in name.split("/"):
-                    self._storage.delete(f"{self._folder}/{name}")
+                    uri = f"{self._folder}/{name}"
+                    for each in list(self._storage.list(uri)) if name.endswith("*") else [uri]:
+                        self._storage.delete(each)
         for suffix in ("", _FILES):
             self._storage.delete(self._prefix + stage + suffix)
 

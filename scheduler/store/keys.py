@@ -45,6 +45,9 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 that may still be committed before `paused` becomes
                                 `output`), output:dropped (last dropped position),
                                 output:kept (bytes written but not dropped yet);
+                                of attachments: files:saved and files:dropped (last
+                                positions), files:unsaved, files:kept, files:counted
+                                and files:quota (bytes; see 17_attachments.lua);
                                 with a manifest and an output: mode (items, or for
                                 ranges `RangeState.source`), mode:reason;
                                 of a job of ranges: ranges:planned (entries of the
@@ -72,6 +75,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 refers to all results of a part that a worker has
                                 encoded (see `IN_OUTPUT` in job_reader.py)
     job:{j}:segments    zset    files of results in the blob store by last position     with job:{j}
+    job:{j}:files       zset    bytes and names of a result's attachments by position   dropped, with job:{j}
     job:{j}:archiving   string  says that results read before it was set are still      PX 10 min
                                 there when they are to be taken out
     job:{j}:folder      string  folder of the items' files in the blob store            job finished, upload expired

@@ -25,6 +25,8 @@ from zoofleet import Client
 CLASSIFIER, SEGMENTER = "resnet18@random", "lraspp_mobilenet_v3_large@random"
 DETECTOR = "ssdlite320_mobilenet_v3_large@random"
 """Finds the bright areas of an image."""
+FLOW = "raft_small@random"
+"""Gives the brightness of the first image as the horizontal flow, and that of the second as the vertical one."""
 
 CRASHES, FAILS_ONCE, ALWAYS_FAILS = 3, 4, 5
 """The heights of images that kill the worker, and of those that get a transient error."""
@@ -32,6 +34,12 @@ FAILS_IF_BRIGHT = 6
 """The height of images on which `DETECTOR` fails if it finds something."""
 FAILING_LIMIT = 13
 """The `max_detections` with which `DETECTOR` fails on every image."""
+NOISY = 250
+"""The height of images whose label map is `noise`, which makes a large PNG."""
+
+
+def noise(height, width):
+    return np.random.default_rng(0).integers(0, 256, (height, width), np.uint8)
 
 
 def image(width, height=8):
@@ -119,6 +127,24 @@ def rows_of(table, uri, opened):
     return sorted(rows, key=lambda row: json.dumps(row, default=str))
 
 
+def _estimator(base):
+    import torch
+
+    from zoofleet import Flow
+    from zoofleet.worker.runtime.runners.flow_runner import FlowRunner
+
+    class Estimator(base, FlowRunner):
+        def prepare(self, images, options):
+            first, second = images
+            levels = torch.tensor([each.getpixel((0, 0))[1] for each in (first, second)])
+            return replace(super().prepare([first], options), inputs=(levels.float(),))
+
+        def finish(self, prepared, raw, options):
+            return Flow(np.broadcast_to(prepared.inputs[0].numpy()[:, None, None], (2, *prepared.image_size)))
+
+    return Estimator
+
+
 def _serve(folder, seconds):
     import torch
 
@@ -157,6 +183,8 @@ def _serve(folder, seconds):
 
     class Segmenter(BySize, task_runners._SegmentRunner):
         def finish(self, prepared, raw, options):
+            if prepared.image_size[0] == NOISY:
+                return Segmentation(noise(*prepared.image_size), ("even", "odd"))
             return Segmentation(np.full(prepared.image_size, prepared.image_size[1] % 2, np.uint8), ("even", "odd"))
 
     class Detector(BySize, task_runners._DetectRunner):
@@ -183,7 +211,7 @@ def _serve(folder, seconds):
             return Detections(prepared.image_size, raw["boxes"].numpy(), ones, ones.astype(int), ("spot",) * len(ones))
 
     def make_runner(name, device, config):
-        kind = {SEGMENTER: Segmenter, DETECTOR: Detector}.get(str(name), Classifier)
+        kind = {SEGMENTER: Segmenter, DETECTOR: Detector, FLOW: _estimator(BySize)}.get(str(name), Classifier)
         return kind(name, torch.nn.Identity(), torch.nn.Identity(), device, config)
 
     model_cache.make_runner = make_runner

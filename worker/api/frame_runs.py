@@ -6,9 +6,15 @@ import asyncio
 import functools
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
+from zoofleet._values.attachments import MIN_BYTES
 from zoofleet._values.outcomes.batch import Outcomes
+from zoofleet._values.outcomes.flow import Flow, encode_apart
+from zoofleet._values.result_batch import success
+from zoofleet._values.results import Outcome
+from zoofleet._values.tasks import Precision
+from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.items import Item
@@ -19,16 +25,23 @@ from zoofleet.worker.engine.work import AwaitedWork, Spec
 class _FrameWork(AwaitedWork):
     __slots__ = ("item_id", "task")
 
-    def __init__(self, task: VisionTask, spec: Spec, item_id: str) -> None:
-        super().__init__(spec, functools.partial(task.result, item_id, time.monotonic()))
+    def __init__(self, encode: Callable[..., vision_pb2.Result], spec: Spec, item_id: str) -> None:
+        super().__init__(spec, functools.partial(encode, item_id, time.monotonic()))
         self.item_id = item_id
         self.task: asyncio.Task[vision_pb2.Result] | None = None
 
 
 class FrameRuns:
-    """Gathers the items of one task into runs, and returns their results in order. `close` it in the end."""
+    """Gathers the items of one task into runs, and returns their results in order. `close` it in the end.
 
-    def __init__(self, pipeline: Pipeline, task: VisionTask, deadline: int | None) -> None:
+    With `flows_apart`, the result of a large flow may lack its data. `files` then has its file, by the item's id.
+    """
+
+    def __init__(
+        self, pipeline: Pipeline, task: VisionTask, deadline: int | None, *, flows_apart: bool = False
+    ) -> None:
+        self.files: dict[str, bytes] = {}
+        self._flows_apart = flows_apart
         self._pipeline = pipeline
         self._task = task
         encode_batch = None if task.has_png_masks else self._encode_batch
@@ -38,7 +51,7 @@ class FrameRuns:
 
     def add(self, item_id: str, item: Item) -> None:
         """Add an item to the next run."""
-        self._run.append((_FrameWork(self._task, self._spec, item_id), item))
+        self._run.append((_FrameWork(self._encode, self._spec, item_id), item))
 
     def post(self) -> None:
         """Start the run. An asyncio task takes each item if it has tiles or crops, or if the model must be loaded."""
@@ -63,6 +76,17 @@ class FrameRuns:
         while self._posted:
             work = self._posted.pop()
             (work.task or work).cancel()
+
+    def _encode(
+        self, item_id: str, arrived: float, outcome: Outcome | ZoofleetError, precision: Precision
+    ) -> vision_pb2.Result:
+        if not (self._flows_apart and isinstance(outcome, Flow) and 2 * outcome.flow.size >= MIN_BYTES):
+            return self._task.result(item_id, arrived, outcome, precision)
+        flow, self.files[item_id] = encode_apart(outcome, self._task.message.estimate_flow.flow_encoding)
+        result = success(self._task.message, precision.value)
+        result.MergeFrom(vision_pb2.Result(item_id=item_id, flow=flow))
+        result.duration.FromNanoseconds(int((time.monotonic() - arrived) * 1e9))
+        return result
 
     def _encode_batch(self, works: Sequence[_FrameWork], outcomes: Outcomes) -> list[vision_pb2.Result]:
         results = list(map(vision_pb2.Result.FromString, self._task.results(works, outcomes).serialized()))

@@ -34,7 +34,8 @@ from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.file_runs import read_files
 from zoofleet.worker.api.item_trace import traced_run
 from zoofleet.worker.api.job_files import JobFiles
-from zoofleet.worker.api.video_segment import Segments
+from zoofleet.worker.api.outbox import Outbox
+from zoofleet.worker.api.video_segment import Segments, SendFile
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.fair_queue import Entry, is_late
@@ -104,6 +105,7 @@ class ItemRunner:
         fetch_timeout: the seconds that a file may take; None for the storage's own limits.
         as_rows: whether a result from a batch is its `ResultBatch` with a row number. Otherwise it is serialized.
             Other results are messages.
+        outbox: takes the attachments of segments.
     """
 
     def __init__(
@@ -119,7 +121,9 @@ class ItemRunner:
         fetch_timeout: float | None = None,
         *,
         as_rows: bool = False,
+        outbox: Outbox | None = None,
     ) -> None:
+        self._outbox = outbox
         self._config = config
         self._readers = readers
         self._large_files = large_files
@@ -297,7 +301,7 @@ class ItemRunner:
                     f"an item_id of {len(item_id.encode())} bytes; accepted: {MAX_ITEM_ID_BYTES}"
                 )
             if self._task.message.HasField("video"):
-                return await self._segments.run(self._task, item_id, item, deadline)
+                return await self._segments.run(self._task, item_id, item, deadline, self._sender(pending, item))
             async with self._fetched(item) as encoded:
                 if may_join_run and sum(map(len, encoded.media)) <= _LARGE_FILE_BYTES:
                     pending.spec = self._spec if deadline is None else replace(self._spec, deadline=deadline)
@@ -310,6 +314,12 @@ class ItemRunner:
             failure = fault("an item")
         self._pipeline.count_error(failure)
         return self._task.failed(item_id, failure)
+
+    def _sender(self, pending: _Pending, item: vision_pb2.Item) -> SendFile | None:
+        if self._outbox is None or not item.attachment_prefix:
+            return None
+        prefix = f"{item.attachment_prefix}-{pending.position}"
+        return functools.partial(self._outbox.send_file, lambda frame: f"{prefix}-{frame.item_id}")
 
     @asynccontextmanager
     async def _fetched(self, item: vision_pb2.Item) -> AsyncIterator[EncodedItem]:

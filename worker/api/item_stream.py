@@ -15,6 +15,7 @@ from zoofleet.errors import (
 )
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.item_runner import ItemRunner
+from zoofleet.worker.api.outbox import Outbox
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.slots import Slots
@@ -27,7 +28,7 @@ class ItemStream:
 
     Args:
         config: the worker's settings, for its limits.
-        new_runner: returns the runner of the items, given what takes its results.
+        new_runner: returns the runner of the items, given what takes its results and the `outbox`.
         task: what to do with each item.
         context: the call that results are written to.
         takes_batches: whether the client takes several results in one message.
@@ -36,16 +37,16 @@ class ItemStream:
     def __init__(
         self,
         config: WorkerConfig,
-        new_runner: Callable[[Callable[[int, vision_pb2.Result | bytes], None]], ItemRunner],
+        new_runner: Callable[..., ItemRunner],
         task: VisionTask,
         context: grpc.aio.ServicerContext[Any, Any],
         *,
         takes_batches: bool,
     ) -> None:
         self._config = config
-        self._runner = new_runner(self._add)
+        self._outbox = Outbox(context)
+        self._runner = new_runner(self._add, outbox=self._outbox)
         self._task = task
-        self._context = context
         self._takes_batches = takes_batches
         self._results: list[bytes] = []
         """Serialized results that are not written yet."""
@@ -111,11 +112,10 @@ class ItemStream:
         while self._results:
             batch, count = splice(response, self._results if self._takes_batches else ())
             if count:
-                await self._context.write(batch)
+                await self._outbox.write([batch])
             else:
                 count = 1
-                for message in cut(response, vision_pb2.Result.FromString(self._results[0])):
-                    await self._context.write(message)
+                await self._outbox.write(cut(response, vision_pb2.Result.FromString(self._results[0])))
             del self._results[:count]
             self._written_count += count
             self._slots.release(count, bulk=self._task.bulk)

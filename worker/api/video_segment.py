@@ -7,8 +7,8 @@ import functools
 import os
 import time
 from collections import deque
-from collections.abc import Awaitable
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeAlias
 
 from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
 from zoofleet._wire.status import from_status, to_status
@@ -24,7 +24,9 @@ from zoofleet.worker.ffmpeg.decode_file import decode_segment
 from zoofleet.worker.runtime.cache.model_cache import Residency
 from zoofleet.worker.video.frames import STARTED_FRAMES, DecodedFrames, TakenFrame, lookahead
 
-__all__ = ["Segments"]
+__all__ = ["Segments", "SendFile"]
+
+SendFile: TypeAlias = Callable[[vision_pb2.Result, bytes], Awaitable[None]]
 
 _MIN_AT_ONCE: Final = 2
 """A worker analyzes one segment per thread, and at least this many, so that the device has work while one starts."""
@@ -52,7 +54,12 @@ class Segments:
         self._journals = FrameJournals(os.environ.get("ZOOFLEET_FRAME_JOURNALS", ""))  # from a temporary cluster
 
     async def run(
-        self, task: VisionTask, item_id: str, item: vision_pb2.Item, deadline: int | None
+        self,
+        task: VisionTask,
+        item_id: str,
+        item: vision_pb2.Item,
+        deadline: int | None,
+        send_file: SendFile | None = None,
     ) -> vision_pb2.Result:
         """Run a task on the frames that it takes of a segment, and return one result for all of them.
 
@@ -61,11 +68,12 @@ class Segments:
             item_id: the item's id.
             item: has the segment.
             deadline: the time after which no further frame runs, in milliseconds since the epoch; None for never.
+            send_file: may replace a frame's flow or label map by an attachment, as soon as it is ready.
 
         Raises:
             InvalidArgumentError: the item has no segment, or one that does not fit the task.
             InvalidMediaError: the video is none, or its codec is not accepted.
-            ItemTooLargeError: the frames or their results are over a limit.
+            ItemTooLargeError: the frames are over a limit.
         """
         if len(item.media) != 1 or not item.media[0].HasField("segment"):
             raise InvalidArgumentError("the task has 'video', but the item has no 'segment' of one")
@@ -98,7 +106,7 @@ class Segments:
                     state.skipped = -taken.earlier_count % state.stride  # clips begin where they do in the whole video
                     with self._pipeline.batcher.beside_decoder():
                         results = await self._analyze(
-                            state, frames, segment.first_frame + segment.context_count, deadline, journal
+                            state, frames, segment.first_frame + segment.context_count, deadline, journal, send_file
                         )
                 finally:
                     await asyncio.shield(frames.close())
@@ -123,13 +131,20 @@ class Segments:
         return result
 
     async def _analyze(
-        self, state: TaskState, frames: DecodedFrames, first_index: int, deadline: int | None, journal: FrameJournal
+        self,
+        state: TaskState,
+        frames: DecodedFrames,
+        first_index: int,
+        deadline: int | None,
+        journal: FrameJournal,
+        send_file: SendFile | None,
     ) -> vision_pb2.SegmentResults:
         """Return the results of the frames from `first_index` on."""
         results = vision_pb2.SegmentResults()
         size = gathered = 0
         limit = self._frame_limit(state)
-        runs = FrameRuns(self._pipeline, state.task, deadline)
+        is_apart = send_file is not None and journal.path is None  # a journal needs whole results
+        runs = FrameRuns(self._pipeline, state.task, deadline, flows_apart=is_apart)
         running: deque[tuple[TakenFrame, bool, bool]] = deque()
 
         def result_of(index: int) -> Awaitable[vision_pb2.Result]:
@@ -142,14 +157,13 @@ class Segments:
             written.pts.FromNanoseconds(int(frame.pts * 1e9))
             if has_result:
                 computed = result_of(frame.index) if needs_model else None
-                written.results.append(await state.result(frame, computed, self._pipeline))
-            size += written.ByteSize()
-            if size > SEGMENT_RESULT_BYTES:
-                raise ItemTooLargeError(
-                    f"the results of {len(results.frames)} frames have {size} bytes; accepted: "
-                    f"{SEGMENT_RESULT_BYTES} per segment. Analyze fewer frames, or lower "
-                    "Videos.segment_frames in Python"
-                )
+                result = await state.result(frame, computed, self._pipeline)
+                if send_file is not None:
+                    await send_file(result, runs.files.pop(result.item_id, b""))
+                if size + (own := result.ByteSize()) > SEGMENT_RESULT_BYTES:
+                    result, own = state.task.failed(result.item_id, _too_large(own, size)), 0
+                written.results.append(result)
+                size += own
 
         try:
             while (frame := await self._next(frames, results)) is not None:
@@ -191,6 +205,13 @@ class Segments:
                 raise
             results.error.CopyFrom(to_status(error))
             return None
+
+
+def _too_large(size: int, earlier: int) -> ItemTooLargeError:
+    return ItemTooLargeError(
+        f"the frame's result has {size} bytes, after {earlier} of earlier frames; accepted: {SEGMENT_RESULT_BYTES} per "
+        "segment. Analyze fewer frames, or lower Videos.segment_frames in Python"
+    )
 
 
 def _taken_of(segment: vision_pb2.VideoSegment, options: vision_pb2.VideoTaskOptions) -> vision_pb2.TakenFrames:

@@ -20,6 +20,7 @@ from zoofleet._client.async_client import AsyncClient
 from zoofleet._client.forks import forks
 from zoofleet._client.incomplete import relayed_warnings
 from zoofleet._client.video_analysis import AsyncVideoAnalysis
+from zoofleet._outputs.downloads import Downloads
 from zoofleet._portable import WINDOWS
 from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary
 from zoofleet._wire.address import ADDRESS_VARIABLE, DEFAULT_ADDRESS
@@ -378,16 +379,20 @@ def pool_of(client: Client) -> str:
     return client._client._pool
 
 
-def result_batches(client: Client, name: str, *, follow: bool) -> Iterator[list[vision_pb2.Result]]:
+def result_batches(
+    client: Client, name: str, *, follow: bool, downloads: Downloads | None = None
+) -> Iterator[list[vision_pb2.Result]]:
     """Return the messages behind `Client.read_results` in batches, which saves two thread switches per result."""
     with _thread.calling():
-        return _iterate(client._client._read_batches(name, follow=follow))
+        return _iterate(client._client._read_batches(name, follow=follow, downloads=downloads))
 
 
-def video_frames(client: Client, name: str, *, follow: bool) -> Iterator[FrameResults]:
+def video_frames(
+    client: Client, name: str, *, follow: bool, downloads: Downloads | None = None
+) -> Iterator[FrameResults]:
     """Return the frames of `Client.read_video_results`, for callers that report an incomplete job themselves."""
     with _thread.calling():
-        return _iterate(client._client._read_frames(name, follow=follow))
+        return _iterate(client._client._read_frames(name, follow=follow, downloads=downloads))
 
 
 def end_outputs(client: Client, timeout: float) -> list[str]:

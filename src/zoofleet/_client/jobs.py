@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from zoofleet._catalog import is_pinned
-from zoofleet._client.connection import Connection, responses, taken
+from zoofleet._client.connection import Connection, responses
 from zoofleet._client.folders import folder_items
 from zoofleet._client.incomplete import warn_incomplete
 from zoofleet._client.items import (
@@ -27,11 +27,13 @@ from zoofleet._client.items import (
     taken_from,
     url_as_uri,
 )
+from zoofleet._client.job_results import ResultReader
 from zoofleet._client.resumption import OtherItemsError, Resumption
 from zoofleet._client.retry import Backoff
 from zoofleet._client.skip_done import Skipper, read_done, split_outputs
 from zoofleet._client.video_segments import SegmentItems, Videos, video_tasks
 from zoofleet._media.discovery import FileKind, kind_of
+from zoofleet._outputs.downloads import Downloads
 from zoofleet._portable import check_cluster_uri
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._tracking.periods import Calendar, RecordingCounts, interval_of
@@ -48,8 +50,8 @@ from zoofleet._wire import time_zones
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.levels import EXTENDED, field_for, level_of, needs_level, unsupported
-from zoofleet._wire.limits import BATCH_ITEMS, BATCHES_KEY, MAX_RESULT_BYTES
-from zoofleet._wire.parts import Joiner, cut, pack
+from zoofleet._wire.limits import BATCH_ITEMS, BATCHES_KEY
+from zoofleet._wire.parts import cut, pack
 from zoofleet._wire.tracing import Carried, called
 from zoofleet.errors import (
     DeadlineExceededError,
@@ -588,12 +590,14 @@ class JobsCalls(Connection):
             async for frame in frames:
                 yield frame
 
-    async def _read_frames(self, name: str, *, follow: bool) -> AsyncGenerator[FrameResults]:
+    async def _read_frames(
+        self, name: str, *, follow: bool, downloads: Downloads | None = None
+    ) -> AsyncGenerator[FrameResults]:
         job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=_checked(name)))
         if not any(task.HasField("video") for task in job.tasks):
             raise FailedPreconditionError(f"{name} has no videos; read_results returns its results")
-        ordered = FramesInOrder(job.tasks)
-        async with aclosing(self._read(name, follow=follow)) as results:
+        ordered = FramesInOrder(job.tasks, load=downloads.load if downloads else None)
+        async with aclosing(self._read(name, follow=follow, downloads=downloads)) as results:
             async for result in results:
                 for frame in ordered.add(result):
                     yield frame
@@ -641,30 +645,19 @@ class JobsCalls(Connection):
         if reason:
             warn_incomplete(reason)
 
-    async def _read(self, name: str, *, follow: bool) -> AsyncGenerator[vision_pb2.Result]:
-        async with aclosing(self._read_batches(name, follow=follow)) as batches:
+    async def _read(
+        self, name: str, *, follow: bool, downloads: Downloads | None = None
+    ) -> AsyncGenerator[vision_pb2.Result]:
+        async with aclosing(self._read_batches(name, follow=follow, downloads=downloads)) as batches:
             async for results in batches:
                 for result in results:
                     yield result
 
-    async def _read_batches(self, name: str, *, follow: bool) -> AsyncGenerator[list[vision_pb2.Result]]:
-        """Yield the results of a job by message, and resume if the connection breaks."""
-        backoff = Backoff(self._retry_timeout)
-        cursor = ""
-        while True:
-            request = jobs_pb2.ReadResultsRequest(
-                name=_checked(name), cursor=cursor, follow=follow, accepts_batches=True
-            )
-            joiner = Joiner(vision_pb2.Result, MAX_RESULT_BYTES)
-            try:
-                async for response in responses(self._jobs.ReadResults(request)):
-                    backoff.progress()
-                    cursor = response.cursor or cursor
-                    if results := taken(joiner, response):
-                        yield results
-                return
-            except UnavailableError as error:
-                await backoff.pause(error)
+    def _read_batches(
+        self, name: str, *, follow: bool, downloads: Downloads | None = None
+    ) -> AsyncGenerator[list[vision_pb2.Result]]:
+        reader = ResultReader(self._channel, _checked(name), downloads, follow=follow)
+        return reader.batches(Backoff(self._retry_timeout))
 
 
 def _checked(name: object) -> str:

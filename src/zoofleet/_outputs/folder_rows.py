@@ -10,10 +10,12 @@ from typing import Final, NamedTuple
 
 from zoofleet._media.image.images import decode_image
 from zoofleet._outputs.base import Record
+from zoofleet._outputs.downloads import Downloads, link
 from zoofleet._outputs.json_lines import result_line
 from zoofleet._outputs.records import array_record, attachment_name, attachment_of, frame_record
 from zoofleet._outputs.updates.identity import needs_by_source
 from zoofleet._outputs.updates.result_file import ResultFile, naming
+from zoofleet._values.outcomes.flow import stored_path
 from zoofleet._values.pictures import annotate
 from zoofleet._values.results import Classification, Outcome, Result
 from zoofleet._values.video import FrameResults
@@ -113,7 +115,9 @@ def name_in_record(path: Path) -> str:
 
 
 def _render_row(row: Row, sources: LocalSources) -> Record:
-    result = Result.from_proto(vision_pb2.Result.FromString(row.message))
+    message = vision_pb2.Result.FromString(row.message)
+    load = Downloads(Path(row.attachment).parent.parent).load if message.HasField("attachment") else None
+    result = Result.from_proto(message, load)
     result = located(result, result.item_id, row.files, sources)
     record = array_record(result)
     if len(row.files) > 1:
@@ -134,6 +138,10 @@ def _render_row(row: Row, sources: LocalSources) -> Record:
 
 def _save_attachment(outcome: Outcome, path: Path, folder: Path) -> dict[str, str]:
     """Save an outcome's label map or flow, and return the field that names it in a record in `folder`."""
+    if (download := stored_path(outcome)) is not None:
+        with naming(path):
+            link(download, path)
+        return {"flow": path.relative_to(folder).as_posix()}
     if (attachment := attachment_of(outcome)) is None:
         return {}
     key, _, data = attachment

@@ -15,6 +15,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from zoofleet._outputs.records import attachment_of, frame_rows, harmless_name, record_of
+from zoofleet._values.outcomes.flow import stored_path
 from zoofleet._values.results import Result
 from zoofleet._values.video import FrameResults
 from zoofleet.errors import DataLossError, ZoofleetError
@@ -87,6 +88,11 @@ def read_stored(results: Iterable[bytes], *, arrays: bool) -> Iterator[Row]:
         yield place, result, record, harmless_name(result.item_id)
 
 
+def frame_name(video: str, index: int) -> str:
+    """Return a harmless name for the file of a frame."""
+    return f"{harmless_name(video)[-80:]}-{index}"
+
+
 def file_path(pattern: str, unique: str, name: str, crc32: int | None) -> str:
     """Return the path of a label map or flow in an output's folder. Only a table's have a checksum."""
     if crc32 is None:
@@ -96,7 +102,7 @@ def file_path(pattern: str, unique: str, name: str, crc32: int | None) -> str:
 
 def rows_of_frame(place: int, frame: FrameResults, *, arrays: bool) -> Iterator[Row]:
     """Yield a row for each result of a frame, which came with the segment's result at `place`."""
-    name = f"{harmless_name(frame.video)[-80:]}-{frame.frame_index}"
+    name = frame_name(frame.video, frame.frame_index)
     for result, record in zip(frame.results, frame_rows(frame, arrays=arrays), strict=True):
         yield place, result, record, name
 
@@ -113,7 +119,10 @@ def with_files(
         of_table: whether they are a table's files, which are never overwritten with other content.
     """
     for count, (place, result, record, name) in enumerate(rows, 1):
-        if (attachment := attachment_of(result.outcome)) is not None:
+        attachment = None
+        if (sent := stored_path(result.outcome)) is not None:
+            record["flow"] = sent.as_posix()
+        elif (attachment := attachment_of(result.outcome)) is not None:
             key, path, content = attachment
             record[key] = file_path(path, unique(place), name, zlib.crc32(content) if of_table else None)
             write(File(record[key], content))

@@ -9,10 +9,11 @@ from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from zoofleet import Classify, ClassifyClip, Detect, JobState, Result
+from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, JobState, Result, Segment
 from zoofleet._catalog import ModelName
 from zoofleet._client.client import result_batches, video_frames
 from zoofleet._outputs.base import Record
+from zoofleet._outputs.downloads import Downloads
 from zoofleet._outputs.json_lines import entries_of
 from zoofleet._outputs.records import frame_rows, record_of
 from zoofleet._outputs.updates.unfinished import Unfinished
@@ -111,6 +112,7 @@ def finish_folder(client: Client, destination: Destination, report: Report, earl
         earlier.write(destination.folder)
     else:
         Unfinished.remove(destination.folder)
+        Downloads(destination.folder).remove()
 
 
 def ended_job(client: Client, name: str) -> Job:
@@ -129,7 +131,7 @@ def collect_missing(client: Client, job: Job, writer: ResultWriter) -> None:
             if writer.is_resumed and b'"annotated":' in line:
                 writer.count_drawn(1)
     _start(client, job, writer)
-    for results in result_batches(client, job.name, follow=False):
+    for results in result_batches(client, job.name, follow=False, downloads=_downloads(job, writer)):
         for result in results:
             key = hash((result.item_id, result.source.version, result.task_digest))
             if key not in stored and not result.HasField("error"):
@@ -146,6 +148,8 @@ class _Reader:
         self._job = job
         self._writer = writer
         self._follow = follow
+        # A job waits for whoever saves its attachments, so that must be a reader that stays.
+        self._downloads = _downloads(job, writer) if follow or job.finished else None
         self._started = time.monotonic()
         self._manifest = _start(client, job, writer)
         self._count = 0
@@ -160,7 +164,7 @@ class _Reader:
         with progress() as bars, JobMonitor(self._client, job) as monitor:
             bar = Bar(bars, "Results", expected_results(job) or None, "results")
             flushed = time.monotonic()
-            for results in result_batches(self._client, job.name, follow=self._follow):
+            for results in result_batches(self._client, job.name, follow=self._follow, downloads=self._downloads):
                 monitor.note_results()
                 is_slow = time.monotonic() - flushed > _SLOW_SECONDS
                 writer.expect(monitor.job.result_count, sum(job.skipped.values()))
@@ -187,7 +191,7 @@ class _Reader:
         annotated = AnnotatedVideos(writer.file, videos.last_frames if videos and annotate else {}, tasks)
         with progress() as bars, JobMonitor(self._client, job) as monitor, closing(annotated):
             bar = Bar(bars, "Results", total, "s of video")
-            for frame in video_frames(self._client, job.name, follow=self._follow):
+            for frame in video_frames(self._client, job.name, follow=self._follow, downloads=self._downloads):
                 self._count += 1
                 for result in frame.results:
                     done += frame.pts - reached.get((frame.video, result.model), frame.pts)
@@ -200,6 +204,11 @@ class _Reader:
         seconds = time.monotonic() - self._started
         counts = f"{counted(self._count, 'frame')} in {seconds:.1f} s, {counted(self._errors, 'error')}"
         return counts, f", {counted(len({video for video, _ in reached}), 'video')}"
+
+
+def _downloads(job: Job, writer: ResultWriter) -> Downloads | None:
+    is_dense = any(isinstance(task, EstimateFlow | Segment) for task in job.tasks)
+    return Downloads(writer.file.path.parent) if is_dense else None
 
 
 def _start(client: Client, job: Job, writer: ResultWriter) -> str:

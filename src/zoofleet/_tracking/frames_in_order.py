@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from zoofleet._tracking.tracking import TrackedTask
-from zoofleet._values.results import Result
+from zoofleet._values.results import Load, Result
 from zoofleet._values.segment_items import number_of, span_of
 from zoofleet._values.video import FrameResults
 from zoofleet._values.video_names import camera_of
@@ -59,12 +59,16 @@ class FramesInOrder:
         tasks: the job's tasks, as the scheduler has resolved them.
         only_tracked: keep the order of frames only where objects are followed; all others come as their segments do, so
             that nothing large has to wait.
+        load: returns the file of an attachment when its frame is next.
 
     Raises:
         FailedPreconditionError: a task follows objects, and SciPy is not installed.
     """
 
-    def __init__(self, tasks: Iterable[vision_pb2.Task], *, only_tracked: bool = False) -> None:
+    def __init__(
+        self, tasks: Iterable[vision_pb2.Task], *, only_tracked: bool = False, load: Load | None = None
+    ) -> None:
+        self._load = load
         self._tasks = {task.model: task for task in tasks}
         self._layout = next((task.video.recording.layout for task in self._tasks.values()), "")
         self._only_tracked = only_tracked
@@ -157,7 +161,7 @@ class FramesInOrder:
                     place.tracker.follow(found, seconds)
             if placement.HasField("start_time"):
                 frame.time.FromMicroseconds(placement.start_time.ToMicroseconds() + round(place.pts * 1e6))
-            shown = FrameResults.from_proto(frame, name)
+            shown = FrameResults.from_proto(frame, name, self._load)
             # Outages can be told only in order.
             gap, place.gap = place.gap or 0.0, None if self._only_tracked and place.tracker is None else 0.0
             if is_joined:

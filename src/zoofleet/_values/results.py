@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, TypeAlias
 
 from zoofleet._values.columns import values_of
 from zoofleet._values.outcomes import OUTCOME_KINDS, Outcome
 from zoofleet._values.outcomes.base import Bool, Float32, Int64, UInt8, Viewable, categories_of
 from zoofleet._values.outcomes.classification import Classification
 from zoofleet._values.outcomes.detections import Detections
-from zoofleet._values.outcomes.flow import Flow
+from zoofleet._values.outcomes.flow import Flow, flow_in
 from zoofleet._values.outcomes.segmentation import Segmentation
 from zoofleet._values.outcomes.tensors import Tensors
 from zoofleet._wire.status import from_status
@@ -26,6 +27,7 @@ __all__ = [
     "Float32",
     "Flow",
     "Int64",
+    "Load",
     "Outcome",
     "Result",
     "Segmentation",
@@ -33,6 +35,9 @@ __all__ = [
     "UInt8",
     "categories_of",
 ]
+
+Load: TypeAlias = Callable[[vision_pb2.Attachment], bytes | Path]
+"""Returns the file of an attachment."""
 
 _precision_name: Final = cache(vision_pb2.Precision.Name)
 
@@ -74,8 +79,8 @@ class Result(Viewable):
         return self.outcome if isinstance(self.outcome, ZoofleetError) else None
 
     @classmethod
-    def from_proto(cls, proto: vision_pb2.Result) -> Result:
-        """Make one from the message of the same name.
+    def from_proto(cls, proto: vision_pb2.Result, load: Load | None = None) -> Result:
+        """Make one from the message of the same name. `load` returns the file of its attachment, if it has one.
 
         Raises:
             DataLossError: the message carries no outcome, or a broken one.
@@ -91,7 +96,10 @@ class Result(Viewable):
             )
         outcome: Outcome | ZoofleetError
         message = getattr(proto, field)
-        outcome = from_status(message) if field == "error" else OUTCOME_KINDS[field].type.from_proto(message)
+        if proto.HasField("attachment"):
+            outcome = _attached(proto, load)
+        else:
+            outcome = from_status(message) if field == "error" else OUTCOME_KINDS[field].type.from_proto(message)
         elapsed, origin, digest = proto.duration, proto.source, proto.task_digest  # each access makes an object
         duration = (elapsed.seconds * 10**9 + elapsed.nanos) / 1e9
         precision = _precision_name(proto.precision)
@@ -111,3 +119,14 @@ class Result(Viewable):
         if isinstance(self.outcome, ZoofleetError):
             return names | {"error": [str(self.outcome)]}
         return names | self.outcome._table() | {"error": None}
+
+
+def _attached(proto: vision_pb2.Result, load: Load | None) -> Outcome:
+    if load is None:
+        raise DataLossError(f"the result of item {proto.item_id!r} came without its file; upgrade all schedulers")
+    file = load(proto.attachment)
+    if proto.HasField("flow"):
+        return flow_in(file, proto.flow)
+    whole = vision_pb2.Segmentation(label_map=file.read_bytes() if isinstance(file, Path) else file)
+    whole.MergeFrom(proto.segmentation)
+    return Segmentation.from_proto(whole)

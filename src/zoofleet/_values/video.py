@@ -13,7 +13,7 @@ from google.protobuf.duration_pb2 import Duration
 from zoofleet._values.arguments import assign, optional, require, several
 from zoofleet._values.counts import Line, Zone
 from zoofleet._values.recordings import Recording
-from zoofleet._values.results import Result
+from zoofleet._values.results import Load, Result
 from zoofleet._values.tasks import Task, task_of
 from zoofleet._wire.status import from_status
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
@@ -202,13 +202,13 @@ class FrameResults:
     camera: str = ""
 
     @classmethod
-    def from_proto(cls, proto: vision_pb2.FrameResults, video: str = "") -> FrameResults:
+    def from_proto(cls, proto: vision_pb2.FrameResults, video: str = "", load: Load | None = None) -> FrameResults:
         """Make one from the message of the same name, and the video's name if there are several.
 
         Raises:
             DataLossError: a result carries no outcome, or a broken one.
         """
-        results = tuple(Result.from_proto(result) for result in proto.results)
+        results = tuple(Result.from_proto(result, load) for result in proto.results)
         ticks = proto.ticks if proto.HasField("ticks") else None
         return cls(
             proto.frame_index,

@@ -44,6 +44,9 @@ VIDEO_RANGES: Final = 6
 READ_ERRORS: Final = 7
 """The level from which schedulers accept `Item.read_error`."""
 
+ATTACHED_RESULTS: Final = 7
+"""The level of a job whose results may have an `Attachment`, and of the workers that send them."""
+
 LEVEL: Final[int] = _RELEASED["newest"] + 1
 """The level of this version."""
 

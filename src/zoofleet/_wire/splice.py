@@ -14,7 +14,16 @@ from google.protobuf.message import Message
 
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
 
-__all__ = ["bytes_field", "find_field", "number_field", "passing_bytes", "splice", "string_field"]
+__all__ = [
+    "bytes_field",
+    "field_header",
+    "find_field",
+    "number_field",
+    "passing_bytes",
+    "splice",
+    "string_field",
+    "views_of",
+]
 
 _SHORT: Final = tuple(bytes((length,)) for length in range(128))
 
@@ -46,6 +55,22 @@ def bytes_field(number: int, data: bytes) -> bytes:
     return _tag(number) + _varint(len(data)) + data
 
 
+def field_header(number: int, size: int) -> bytes:
+    """Return what precedes the bytes in `bytes_field`."""
+    return _tag(number) + _varint(size)
+
+
+def views_of(data: memoryview) -> dict[int, Any]:
+    """Return the fields of a message as for `find_field`, by number, without copying their bytes."""
+    fields, position = {}, 0
+    while position < len(data):
+        tag, position = _read_varint(data, position)
+        value, position = _read_varint(data, position)
+        fields[tag >> 3] = data[position : position + value] if tag & 7 else value
+        position += value if tag & 7 else 0
+    return fields
+
+
 def number_field(number: int, value: int) -> bytes:
     """Return a field with a whole number that is not negative."""
     return _varint(number << 3) + _varint(value)
@@ -65,7 +90,7 @@ def find_field(data: bytes, number: int) -> bytes | None:
     return None
 
 
-def _read_varint(data: bytes, position: int) -> tuple[int, int]:
+def _read_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:
     number = shift = 0
     while (digit := data[position]) >= 128:
         number, shift, position = number | (digit & 127) << shift, shift + 7, position + 1

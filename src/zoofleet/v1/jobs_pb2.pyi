@@ -1053,6 +1053,8 @@ class ReadResultsRequest(message.Message):
     CURSOR_FIELD_NUMBER: builtins.int
     FOLLOW_FIELD_NUMBER: builtins.int
     ACCEPTS_BATCHES_FIELD_NUMBER: builtins.int
+    ACCEPTS_ATTACHMENTS_FIELD_NUMBER: builtins.int
+    SAVED_CURSOR_FIELD_NUMBER: builtins.int
     name: builtins.str
     """`jobs/{job}`."""
     cursor: builtins.str
@@ -1061,6 +1063,10 @@ class ReadResultsRequest(message.Message):
     """Waits for further results until the job has finished; else ends with those there are."""
     accepts_batches: builtins.bool
     """The client takes responses with a `batch`."""
+    accepts_attachments: builtins.bool
+    """The client takes large flows and label maps as attachments."""
+    saved_cursor: builtins.str
+    """The client has the attachments up to this cursor, so they are not sent. Ignored for a job with an output."""
     def __init__(
         self,
         *,
@@ -1068,10 +1074,12 @@ class ReadResultsRequest(message.Message):
         cursor: builtins.str = ...,
         follow: builtins.bool = ...,
         accepts_batches: builtins.bool = ...,
+        accepts_attachments: builtins.bool = ...,
+        saved_cursor: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["accepts_batches", b"accepts_batches", "cursor", b"cursor", "follow", b"follow", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["accepts_attachments", b"accepts_attachments", "accepts_batches", b"accepts_batches", "cursor", b"cursor", "follow", b"follow", "name", b"name", "saved_cursor", b"saved_cursor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1084,6 +1092,7 @@ class ReadResultsResponse(message.Message):
     RESULT_FIELD_NUMBER: builtins.int
     PART_FIELD_NUMBER: builtins.int
     BATCH_FIELD_NUMBER: builtins.int
+    ATTACHMENT_FIELD_NUMBER: builtins.int
     CURSOR_FIELD_NUMBER: builtins.int
     cursor: builtins.str
     """Continues after this result, of a batch after its last one. Empty on all parts but the last."""
@@ -1099,18 +1108,62 @@ class ReadResultsResponse(message.Message):
     def batch(self) -> vision_pb2.ResultBatch:
         """One or more small results. Only if the request said `accepts_batches`."""
 
+    @builtins.property
+    def attachment(self) -> vision_pb2.Part:
+        """A part of an `Attachment`'s file, before its result. `item_id` is its name. Only with `accepts_attachments`."""
+
     def __init__(
         self,
         *,
         result: vision_pb2.Result | None = ...,
         part: vision_pb2.Part | None = ...,
         batch: vision_pb2.ResultBatch | None = ...,
+        attachment: vision_pb2.Part | None = ...,
         cursor: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["attachment", b"attachment", "batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "cursor", b"cursor", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["attachment", b"attachment", "batch", b"batch", "cursor", b"cursor", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["result", "part", "batch"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["result", "part", "batch", "attachment"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+@typing.final
+class ReleaseResultsRequest(message.Message):
+    """The attachments that a reader has saved."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    CURSOR_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """`jobs/{job}`."""
+    cursor: builtins.str
+    """The cursor of `ReadResults` up to which all are saved; empty for none."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        cursor: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["cursor", b"cursor", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ReleaseResultsResponse(message.Message):
+    """Empty."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...

@@ -97,6 +97,11 @@ class JobsStub(object):
                 request_serializer=zoofleet_dot_v1_dot_jobs__pb2.ReadResultsRequest.SerializeToString,
                 response_deserializer=zoofleet_dot_v1_dot_jobs__pb2.ReadResultsResponse.FromString,
                 _registered_method=True)
+        self.ReleaseResults = channel.unary_unary(
+                '/zoofleet.v1.Jobs/ReleaseResults',
+                request_serializer=zoofleet_dot_v1_dot_jobs__pb2.ReleaseResultsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_jobs__pb2.ReleaseResultsResponse.FromString,
+                _registered_method=True)
         self.GetUploadLimits = channel.unary_unary(
                 '/zoofleet.v1.Jobs/GetUploadLimits',
                 request_serializer=zoofleet_dot_v1_dot_jobs__pb2.GetUploadLimitsRequest.SerializeToString,
@@ -257,7 +262,19 @@ class JobsServicer(object):
         Status codes:
         INVALID_ARGUMENT     a malformed name or cursor
         NOT_FOUND            no such job, or it was deleted meanwhile
-        FAILED_PRECONDITION  the next result is only in the output, because of its size or a quota
+        FAILED_PRECONDITION  the next result is only in the output or was released, because of its size or a quota
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseResults(self, request, context):
+        """Lets the cluster drop attachments that the caller has saved. From the first call on, the job waits while too many
+        are unsaved, instead of failing at its quota. It has no effect on a job with an output.
+
+        Status codes:
+        INVALID_ARGUMENT     a malformed name or cursor
+        NOT_FOUND            no such job
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -331,6 +348,11 @@ def add_JobsServicer_to_server(servicer, server):
                     servicer.ReadResults,
                     request_deserializer=zoofleet_dot_v1_dot_jobs__pb2.ReadResultsRequest.FromString,
                     response_serializer=zoofleet_dot_v1_dot_jobs__pb2.ReadResultsResponse.SerializeToString,
+            ),
+            'ReleaseResults': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseResults,
+                    request_deserializer=zoofleet_dot_v1_dot_jobs__pb2.ReleaseResultsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_jobs__pb2.ReleaseResultsResponse.SerializeToString,
             ),
             'GetUploadLimits': grpc.unary_unary_rpc_method_handler(
                     servicer.GetUploadLimits,
@@ -642,6 +664,33 @@ class Jobs(object):
             '/zoofleet.v1.Jobs/ReadResults',
             zoofleet_dot_v1_dot_jobs__pb2.ReadResultsRequest.SerializeToString,
             zoofleet_dot_v1_dot_jobs__pb2.ReadResultsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseResults(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/zoofleet.v1.Jobs/ReleaseResults',
+            zoofleet_dot_v1_dot_jobs__pb2.ReleaseResultsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_jobs__pb2.ReleaseResultsResponse.FromString,
             options,
             channel_credentials,
             insecure,

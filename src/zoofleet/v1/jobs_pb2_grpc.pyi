@@ -144,7 +144,15 @@ class JobsStub:
     Status codes:
       INVALID_ARGUMENT     a malformed name or cursor
       NOT_FOUND            no such job, or it was deleted meanwhile
-      FAILED_PRECONDITION  the next result is only in the output, because of its size or a quota
+      FAILED_PRECONDITION  the next result is only in the output or was released, because of its size or a quota
+    """
+    ReleaseResults: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.ReleaseResultsRequest, _jobs_pb2.ReleaseResultsResponse]
+    """Lets the cluster drop attachments that the caller has saved. From the first call on, the job waits while too many
+    are unsaved, instead of failing at its quota. It has no effect on a job with an output.
+
+    Status codes:
+      INVALID_ARGUMENT     a malformed name or cursor
+      NOT_FOUND            no such job
     """
     GetUploadLimits: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.GetUploadLimitsRequest, _jobs_pb2.UploadLimits]
     """Returns what a client needs to know before it uploads files.
@@ -269,7 +277,15 @@ class JobsAsyncStub(JobsStub):
     Status codes:
       INVALID_ARGUMENT     a malformed name or cursor
       NOT_FOUND            no such job, or it was deleted meanwhile
-      FAILED_PRECONDITION  the next result is only in the output, because of its size or a quota
+      FAILED_PRECONDITION  the next result is only in the output or was released, because of its size or a quota
+    """
+    ReleaseResults: _aio.UnaryUnaryMultiCallable[_jobs_pb2.ReleaseResultsRequest, _jobs_pb2.ReleaseResultsResponse]  # type: ignore[assignment]
+    """Lets the cluster drop attachments that the caller has saved. From the first call on, the job waits while too many
+    are unsaved, instead of failing at its quota. It has no effect on a job with an output.
+
+    Status codes:
+      INVALID_ARGUMENT     a malformed name or cursor
+      NOT_FOUND            no such job
     """
     GetUploadLimits: _aio.UnaryUnaryMultiCallable[_jobs_pb2.GetUploadLimitsRequest, _jobs_pb2.UploadLimits]  # type: ignore[assignment]
     """Returns what a client needs to know before it uploads files.
@@ -457,7 +473,21 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
         Status codes:
           INVALID_ARGUMENT     a malformed name or cursor
           NOT_FOUND            no such job, or it was deleted meanwhile
-          FAILED_PRECONDITION  the next result is only in the output, because of its size or a quota
+          FAILED_PRECONDITION  the next result is only in the output or was released, because of its size or a quota
+        """
+
+    @_abc_1.abstractmethod
+    def ReleaseResults(
+        self,
+        request: _jobs_pb2.ReleaseResultsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_jobs_pb2.ReleaseResultsResponse, _abc.Awaitable[_jobs_pb2.ReleaseResultsResponse]]:
+        """Lets the cluster drop attachments that the caller has saved. From the first call on, the job waits while too many
+        are unsaved, instead of failing at its quota. It has no effect on a job with an output.
+
+        Status codes:
+          INVALID_ARGUMENT     a malformed name or cursor
+          NOT_FOUND            no such job
         """
 
     @_abc_1.abstractmethod

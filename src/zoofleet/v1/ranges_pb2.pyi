@@ -332,23 +332,29 @@ class RunVideoRangeResponse(message.Message):
 
     PART_FIELD_NUMBER: builtins.int
     IS_STARTED_FIELD_NUMBER: builtins.int
+    ATTACHMENT_FIELD_NUMBER: builtins.int
     is_started: builtins.bool
     """The worker can take another range."""
     @builtins.property
     def part(self) -> vision_pb2.Part:
         """A part of a serialized `RangeStep`."""
 
+    @builtins.property
+    def attachment(self) -> vision_pb2.Part:
+        """A part of an `Attachment`'s file, before its result. `item_id` is its name. Only with `accepts_attachments`."""
+
     def __init__(
         self,
         *,
         part: vision_pb2.Part | None = ...,
         is_started: builtins.bool = ...,
+        attachment: vision_pb2.Part | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["is_started", b"is_started", "message", b"message", "part", b"part"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["attachment", b"attachment", "is_started", b"is_started", "message", b"message", "part", b"part"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["is_started", b"is_started", "message", b"message", "part", b"part"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["attachment", b"attachment", "is_started", b"is_started", "message", b"message", "part", b"part"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["part", "is_started"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["part", "is_started", "attachment"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -369,6 +375,7 @@ class VideoWork(message.Message):
     WORKER_COUNT_FIELD_NUMBER: builtins.int
     MAX_ITEM_BYTES_FIELD_NUMBER: builtins.int
     WAITING_COUNT_FIELD_NUMBER: builtins.int
+    ACCEPTS_ATTACHMENTS_FIELD_NUMBER: builtins.int
     stage: builtins.str
     """As in `RunRangeRequest`."""
     handover: builtins.bytes
@@ -385,6 +392,8 @@ class VideoWork(message.Message):
     """Maximum size of a segment."""
     waiting_count: builtins.int
     """As `Item.waiting_count`."""
+    accepts_attachments: builtins.bool
+    """Whether large flows are sent as attachments, whose names are their paths in the output's folder."""
     @builtins.property
     def job(self) -> jobs_pb2.Job:
         """The job's name and spec."""
@@ -411,10 +420,11 @@ class VideoWork(message.Message):
         worker_count: builtins.int = ...,
         max_item_bytes: builtins.int = ...,
         waiting_count: builtins.int = ...,
+        accepts_attachments: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_handover", b"_handover", "failure", b"failure", "handover", b"handover", "job", b"job", "range", b"range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_handover", b"_handover", "analyzed", b"analyzed", "failure", b"failure", "handover", b"handover", "job", b"job", "max_item_bytes", b"max_item_bytes", "range", b"range", "retries", b"retries", "span_frames", b"span_frames", "stage", b"stage", "waiting_count", b"waiting_count", "worker_count", b"worker_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_handover", b"_handover", "accepts_attachments", b"accepts_attachments", "analyzed", b"analyzed", "failure", b"failure", "handover", b"handover", "job", b"job", "max_item_bytes", b"max_item_bytes", "range", b"range", "retries", b"retries", "span_frames", b"span_frames", "stage", b"stage", "waiting_count", b"waiting_count", "worker_count", b"worker_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__handover: _TypeAlias = typing.Literal["handover"]  # noqa: Y015
     _WhichOneofArgType__handover: _TypeAlias = typing.Literal["_handover", b"_handover"]  # noqa: Y015

@@ -440,6 +440,7 @@ class Item(message.Message):
     IS_LISTED_FIELD_NUMBER: builtins.int
     READ_ERROR_FIELD_NUMBER: builtins.int
     SOURCE_FIELD_NUMBER: builtins.int
+    ATTACHMENT_PREFIX_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """Names the item in its results. At most 256 bytes, unique in its stream or job; its position in decimal if empty."""
     traceparent: builtins.str
@@ -460,6 +461,8 @@ class Item(message.Message):
     """The name of the item's job, for `CheckFile`. Set by schedulers; ignored if set by a client."""
     is_listed: builtins.bool
     """Whether the item is from a manifest, so that a scheduler has found its `Source.version`. Set by schedulers."""
+    attachment_prefix: builtins.str
+    """Set by schedulers: a segment's large results are sent as attachments, whose names start with this."""
     @builtins.property
     def media(self) -> containers.RepeatedCompositeFieldContainer[Media]:
         """One image, two images for optical flow, or one encoded video for clip classification. If the task has `video`, one
@@ -494,10 +497,11 @@ class Item(message.Message):
         is_listed: builtins.bool = ...,
         read_error: status_pb2.Status | None = ...,
         source: Source | None = ...,
+        attachment_prefix: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "read_error", b"read_error", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "is_listed", b"is_listed", "item_id", b"item_id", "job", b"job", "media", b"media", "oversized_bytes", b"oversized_bytes", "read_error", b"read_error", "source", b"source", "tenant", b"tenant", "traceparent", b"traceparent", "waiting_count", b"waiting_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["attachment_prefix", b"attachment_prefix", "deadline", b"deadline", "is_listed", b"is_listed", "item_id", b"item_id", "job", b"job", "media", b"media", "oversized_bytes", b"oversized_bytes", "read_error", b"read_error", "source", b"source", "tenant", b"tenant", "traceparent", b"traceparent", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -979,6 +983,7 @@ class Result(message.Message):
     RESUME_FROM_FIELD_NUMBER: builtins.int
     EXTENDED_FIELD_NUMBER: builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: builtins.int
+    ATTACHMENT_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """The item's `item_id`."""
     model: builtins.str
@@ -1035,6 +1040,10 @@ class Result(message.Message):
     def resume_from(self) -> RecordingState:
         """Of a segment in a job of ranges: the state before it, if that is known. It may come from an earlier job."""
 
+    @builtins.property
+    def attachment(self) -> Attachment:
+        """Takes the place of `Flow.data` or `Segmentation.label_map`, only for a caller that accepts attachments."""
+
     def __init__(
         self,
         *,
@@ -1055,10 +1064,11 @@ class Result(message.Message):
         resume_from: RecordingState | None = ...,
         extended: builtins.bool = ...,
         feature_level: builtins.int = ...,
+        attachment: Attachment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "resume_from", b"resume_from", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "tensors", b"tensors"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["attachment", b"attachment", "classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "resume_from", b"resume_from", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "tensors", b"tensors"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "feature_level", b"feature_level", "flow", b"flow", "item_id", b"item_id", "model", b"model", "model_name", b"model_name", "outcome", b"outcome", "precision", b"precision", "resume_from", b"resume_from", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["attachment", b"attachment", "classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "feature_level", b"feature_level", "flow", b"flow", "item_id", b"item_id", "model", b"model", "model_name", b"model_name", "outcome", b"outcome", "precision", b"precision", "resume_from", b"resume_from", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = typing.Literal["error", "classification", "segmentation", "detections", "flow", "tensors", "segment"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = typing.Literal["outcome", b"outcome"]  # noqa: Y015
@@ -1556,6 +1566,7 @@ class SegmentResponse(message.Message):
     RESULT_FIELD_NUMBER: builtins.int
     PART_FIELD_NUMBER: builtins.int
     BATCH_FIELD_NUMBER: builtins.int
+    ATTACHMENT_FIELD_NUMBER: builtins.int
     @builtins.property
     def result(self) -> Result:
         """A whole result."""
@@ -1568,18 +1579,23 @@ class SegmentResponse(message.Message):
     def batch(self) -> ResultBatch:
         """One or more small results. Only for a client that said `accepts_batches`."""
 
+    @builtins.property
+    def attachment(self) -> Part:
+        """A part of an `Attachment`'s file, before its result. `item_id` is its name. Only with `attachment_prefix`."""
+
     def __init__(
         self,
         *,
         result: Result | None = ...,
         part: Part | None = ...,
         batch: ResultBatch | None = ...,
+        attachment: Part | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["attachment", b"attachment", "batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["attachment", b"attachment", "batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["result", "part", "batch"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["result", "part", "batch", "attachment"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -1802,6 +1818,7 @@ class EstimateFlowResponse(message.Message):
     RESULT_FIELD_NUMBER: builtins.int
     PART_FIELD_NUMBER: builtins.int
     BATCH_FIELD_NUMBER: builtins.int
+    ATTACHMENT_FIELD_NUMBER: builtins.int
     @builtins.property
     def result(self) -> Result:
         """A whole result."""
@@ -1814,18 +1831,23 @@ class EstimateFlowResponse(message.Message):
     def batch(self) -> ResultBatch:
         """One or more small results. Only for a client that said `accepts_batches`."""
 
+    @builtins.property
+    def attachment(self) -> Part:
+        """A part of an `Attachment`'s file, before its result. `item_id` is its name. Only with `attachment_prefix`."""
+
     def __init__(
         self,
         *,
         result: Result | None = ...,
         part: Part | None = ...,
         batch: ResultBatch | None = ...,
+        attachment: Part | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["attachment", b"attachment", "batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["attachment", b"attachment", "batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["result", "part", "batch"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["result", "part", "batch", "attachment"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -3391,5 +3413,33 @@ class VideoSummary(message.Message):
     _HasFieldArgType: _TypeAlias = typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = typing.Literal["analyzed_frame_count", b"analyzed_frame_count", "decoded_frame_count", b"decoded_frame_count", "dropped_frame_count", b"dropped_frame_count", "error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Attachment(message.Message):
+    """A large flow or label map that travels apart from its result, as the file that an output would have."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    SIZE_BYTES_FIELD_NUMBER: builtins.int
+    CRC32_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """Unique among all jobs."""
+    size_bytes: builtins.int
+    """The file's size."""
+    crc32: builtins.int
+    """Its CRC-32."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        size_bytes: builtins.int = ...,
+        crc32: builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["crc32", b"crc32", "name", b"name", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from PIL import Image
 from tests.support.video_files import video
+from tests.support.worker.calls import run_segments
 
 from zoofleet import AsyncClient, EstimateFlow, Flow, FlowEncoding, Result, Videos, VideoTask
 from zoofleet._client.video_segments import SegmentItems, video_tasks
@@ -81,6 +82,17 @@ def square(tmp_path_factory):
     options = {"preset": "ultrafast", "g": "64"}
     path.write_bytes(video("mp4", "libx264", options=options, count=64, size=(512, 512)))
     return path
+
+
+@pytest.mark.slow
+async def test_a_result_beyond_the_limit_costs_only_its_frame(worker, tmp_path, monkeypatch):
+    monkeypatch.setattr("zoofleet.worker.api.video_segment.SEGMENT_RESULT_BYTES", 150_000)
+    (path := tmp_path / "a.mp4").write_bytes(video("mp4", "libx264", count=4, size=(256, 256)))
+    tasks = video_tasks([EstimateFlow(RAFT, num_flow_updates=1, flow_size=128)])
+    (result,) = await run_segments(worker.address, tasks[0], list(SegmentItems(Videos([path]), tasks)))
+    outcomes = [Result.from_proto(each).outcome for frame in result.segment.frames for each in frame.results]
+    assert list(map(type, outcomes)) == [Flow, Flow, ItemTooLargeError]
+    assert outcomes[1].flow.shape == (2, 128, 128)
 
 
 def test_segments_leave_room_for_headers(square):

@@ -5,21 +5,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
+from functools import partial
+from typing import cast
 
+from zoofleet._outputs.parts import file_path, frame_name
+from zoofleet._outputs.records import attachment_name
 from zoofleet._serving.faults import fault
 from zoofleet._values.recordings import recording_digest
-from zoofleet._values.segment_items import mark_last_result
+from zoofleet._values.segment_items import mark_last_result, span_of
 from zoofleet._wire import kinds
 from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.limits import item_too_large
 from zoofleet._wire.sources import task_digest
 from zoofleet._wire.status import from_status
 from zoofleet.errors import FailedPreconditionError, ZoofleetError
-from zoofleet.v1 import ranges_pb2, video_ranges_pb2, vision_pb2
+from zoofleet.v1 import jobs_pb2, ranges_pb2, video_ranges_pb2, vision_pb2
 from zoofleet.worker.api.draining import unless_draining
+from zoofleet.worker.api.outbox import Outbox
 from zoofleet.worker.api.video_file import VideoFiles
 from zoofleet.worker.api.video_ranges.failures import check_final
-from zoofleet.worker.api.video_segment import Segments
+from zoofleet.worker.api.video_segment import Segments, SendFile
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.runtime.cache.model_cache import Residency
@@ -36,7 +41,9 @@ class Analysis:
         pipeline: Pipeline,
         residency: Residency,
         segments: Segments,
+        outbox: Outbox,
     ) -> None:
+        self._outbox = outbox
         self._request = request
         self._span = span
         self._files = files
@@ -109,6 +116,19 @@ class Analysis:
                 size = item.ByteSize()
                 yield item, item_too_large(size, limit) if size > limit else failure
 
+    def _sender(self, number: int, place: int, item: vision_pb2.Item) -> SendFile | None:
+        request, job = self._request, self._request.job
+        if not (request.accepts_attachments and job.tasks[place].HasField("estimate_flow")):
+            return None
+        unique, video = f"{request.stage}-0-{number * len(job.tasks) + place}", span_of(item.item_id)[0]
+
+        def path_of(frame: vision_pb2.Result) -> str:
+            _, pattern = cast("tuple[str, str]", attachment_name(frame))
+            crc32 = frame.attachment.crc32 if job.output.format == jobs_pb2.Output.FORMAT_DELTA else None
+            return file_path(pattern, unique, frame_name(video, int(frame.item_id)), crc32)
+
+        return partial(self._outbox.send_file, path_of)
+
     async def _run(
         self,
         number: int,
@@ -120,7 +140,7 @@ class Analysis:
     ) -> None:
         try:
             if failure is None:
-                result = await self._segments.run(task, item.item_id, item, deadline)
+                result = await self._segments.run(task, item.item_id, item, deadline, self._sender(number, place, item))
         except ZoofleetError as error:
             failure = error
         except Exception:  # noqa: BLE001 - one segment must not end the others

@@ -20,6 +20,7 @@ from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import ranges_pb2, video_ranges_pb2
 from zoofleet.worker.api.draining import unless_draining
 from zoofleet.worker.api.job_files import WorkerFiles
+from zoofleet.worker.api.outbox import Outbox
 from zoofleet.worker.api.video_file import VideoFiles
 from zoofleet.worker.api.video_ranges.analysis import Analysis
 from zoofleet.worker.api.video_ranges.encoding import SpanEncoder
@@ -73,16 +74,16 @@ class VideoRanges:
         await asyncio.to_thread(encode_range_part, job, "", [])  # it may lack a package
         stream = stream_of(task.video for task in job.tasks)
         files = VideoFiles(self._config, self._files.of(job.tenant, job.name), self._threads, stream)
-        has_asked = False
+        outbox, has_asked = Outbox(context), False
 
         async def ask_for_next() -> None:
             nonlocal has_asked
             has_asked = await self._ending.acquire()
-            await context.write(ranges_pb2.RunVideoRangeResponse(is_started=True))
+            await outbox.write([ranges_pb2.RunVideoRangeResponse(is_started=True)])
 
         try:
             if request.range.video.span:
-                step = await self._run_span(request, files, ask_for_next, draining)
+                step = await self._run_span(request, files, outbox, ask_for_next, draining)
             else:
                 await ask_for_next()
                 step = await unless_draining(draining, Indexing(request, files, self._pipeline.count_error).run())
@@ -92,13 +93,13 @@ class VideoRanges:
             if has_asked:
                 self._ending.release()
         step.video.SetInParent()  # an empty message would have no part
-        for part in split("", step.SerializeToString()):
-            await context.write(ranges_pb2.RunVideoRangeResponse(part=part))
+        await outbox.write(ranges_pb2.RunVideoRangeResponse(part=part) for part in split("", step.SerializeToString()))
 
     async def _run_span(
         self,
         request: ranges_pb2.VideoWork,
         files: VideoFiles,
+        outbox: Outbox,
         on_started: Callable[[], Awaitable[None]],
         draining: asyncio.Event,
     ) -> ranges_pb2.RangeStep:
@@ -110,7 +111,7 @@ class VideoRanges:
         if request.analyzed:
             results = await asyncio.to_thread(unpack_results, request.analyzed)
         else:
-            analysis = Analysis(request, span, files, self._pipeline, self._residency, self._segments)
+            analysis = Analysis(request, span, files, self._pipeline, self._residency, self._segments, outbox)
             results = await analysis.run(on_started, draining)
         if request.HasField("handover"):
             step = await asyncio.to_thread(SpanEncoder(request, span).encode, results)

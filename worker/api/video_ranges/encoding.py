@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from itertools import chain
+from pathlib import Path
 
 from google.rpc import status_pb2
 
@@ -34,7 +35,7 @@ class SpanEncoder:
         self._is_table = self._job.output.format == jobs_pb2.Output.FORMAT_DELTA
         self._before = video_ranges_pb2.SpanHandover.FromString(request.handover)
         self._incomplete = set(self._before.incomplete_tasks)
-        self._frames = [FramesInOrder([task]) for task in self._job.tasks]
+        self._frames = [FramesInOrder([task], load=lambda sent: Path(sent.name)) for task in self._job.tasks]
         self._step = ranges_pb2.RangeStep()
 
     def encode(self, results: Sequence[bytes]) -> ranges_pb2.RangeStep:

@@ -30,7 +30,7 @@ local function expire_job(job, now)
   redis.call('ZADD', key('tenant', tenant, 'endings'), expire, job)
   for _, ending in ipairs({
     name, name .. ':ids', name .. ':window', name .. ':done', name .. ':results', name .. ':segments',
-    name .. ':parts', key('request', request),
+    name .. ':parts', name .. ':files', key('request', request),
   }) do
     redis.call('PEXPIREAT', ending, expire + SURPLUS)
   end
@@ -207,7 +207,7 @@ end
 local function forget(job, tenant, result_bytes, request)
   local name = key('job', job)
   redis.call('UNLINK', name, name .. ':ids', name .. ':window', name .. ':done', name .. ':results',
-    name .. ':segments', name .. ':parts', key('request', request))
+    name .. ':segments', name .. ':parts', name .. ':files', key('request', request))
   drop_blobs('results/' .. job)
   redis.call('ZREM', key('jobs'), job)
   redis.call('ZREM', key('tenant', tenant, 'jobs'), job)

@@ -4,11 +4,12 @@
 -- ARGV[1..4]  token, job, task, index of the lease's first item
 -- ARGV[5]     most bytes of items and results of a tenant
 -- ARGV[6]     most bytes of items and results over all tenants
--- ARGV[7]     JSON object: by item index, the arguments of `count_rows` for a segment
+-- ARGV[7]     JSON object: by item index, the arguments of `count_rows` for a segment; and as `files INDEX`, those of
+--             `add_attachments`
 -- ARGV[8.. in threes]  item index; serialized status where the result has an error, else ''; serialized result
 --
 -- Returns OK; the fields of the job where it has ended with these results, and has no others; GONE: there is no such lease,
--- and nothing was committed; TENANT, ALL: committed, and the job goes on, but that limit is exceeded.
+-- and nothing was committed; TENANT, ALL, BLOBS: committed, and the job goes on, but that limit is exceeded.
 
 local lease = find_lease(ARGV[1], ARGV[2], ARGV[3], ARGV[4])
 if not lease then
@@ -22,7 +23,7 @@ if not tasks then
   return 'GONE'
 end
 local stored, failed, bytes, latest, indices = 0, 0, 0, nil, {}
-local extras = cjson.decode(ARGV[7])
+local extras, has_files = cjson.decode(ARGV[7]), false
 for place = 8, #ARGV, 3 do
   local index = tonumber(ARGV[place])
   if index >= first and index < first + count then
@@ -31,6 +32,10 @@ for place = 8, #ARGV, 3 do
       stored, bytes, indices[#indices + 1] = stored + 1, bytes + size, index
       if extras[ARGV[place]] then
         count_rows(job, unpack(extras[ARGV[place]]))
+      end
+      if extras['files ' .. ARGV[place]] then
+        add_attachments(job, unpack(extras['files ' .. ARGV[place]]))
+        has_files = true
       end
       if ARGV[place + 1] ~= '' then
         failed, latest = failed + 1, ARGV[place + 1]
@@ -59,7 +64,15 @@ local goes_on, results = count_results(job, task, stored, failed, bytes, latest)
 if room and redis.call('HINCRBY', key('job', job), 'output:room', stored - bytes) <= 0 and goes_on and not paused then
   pause_job(job, 'output')
 end
+if goes_on and has_files then
+  local _, used = attachment_limits(job)
+  if not is_paced(job) and used > 1 then
+    return 'BLOBS'
+  elseif not paused and is_ahead_of_reader(job) then
+    pause_job(job, 'output')
+  end
+end
 if goes_on then
   return exceeded(tenant, 0, ARGV[5], ARGV[6]) or 'OK'
 end
-return results == stored and redis.call('HGETALL', key('job', job)) or 'OK'
+return results == stored and not has_files and redis.call('HGETALL', key('job', job)) or 'OK'

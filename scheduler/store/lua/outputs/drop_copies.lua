@@ -29,7 +29,7 @@ local function drop(job)
     return
   end
   local last = next_position(job) - 1
-  redis.call('UNLINK', name .. ':results', name .. ':segments', name .. ':ids', name .. ':window')
+  redis.call('UNLINK', name .. ':results', name .. ':segments', name .. ':ids', name .. ':window', name .. ':files')
   redis.call('ZADD', name .. ':segments', last, 'output') -- as in output_part.lua
   redis.call('PEXPIREAT', name .. ':segments', expire + SURPLUS)
   redis.call('HSET', name, 'output:dropped', last, 'archived', last, 'result_bytes', 0)

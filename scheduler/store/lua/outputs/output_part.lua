@@ -41,9 +41,10 @@ if ARGV[6] ~= '0' then
     redis.call('XTRIM', name .. ':results', 'MINID', (last + 1) .. '-0')
     count_bytes(tenant, 0 - freed)
   end
-  if redis.call('HINCRBY', name, 'output:room', bytes) > 0 and waits_for_output(ARGV[1]) then
+  if redis.call('HINCRBY', name, 'output:room', bytes) > 0 and waits_for_output(ARGV[1]) and not is_ahead_of_reader(ARGV[1]) then
     resume_job(ARGV[1])
   end
 end
+release_attachments(ARGV[1], tonumber(ARGV[3]) or math.huge)
 tell('job ' .. ARGV[1])
 return 1

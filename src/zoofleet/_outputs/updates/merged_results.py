@@ -275,6 +275,8 @@ class FolderResults(ResultFile):
             if _is_result_file(old) and _is_result_file(new):
                 with suppress(FileNotFoundError):
                     (self._folder / old).replace(self._folder / new)
+                    if _folded(old) != _folded(new):  # a rename leaves both names if they link to one download
+                        (self._folder / old).unlink()
         if (merged := self._folder / _MERGED).exists():
             self.replace_with(merged)
         for name in filter(_is_result_file, stale):
@@ -285,6 +287,10 @@ class FolderResults(ResultFile):
 def _named_files(results: Path) -> set[str]:
     with results.open("rb", _BUFFER_BYTES) as file:
         return {name for line in file for name in own_files(line)}
+
+
+def _folded(name: str) -> str:
+    return unicodedata.normalize("NFD", name).upper()
 
 
 def _is_attachment(name: str) -> bool:
@@ -320,4 +326,4 @@ class FileNames:
         return name
 
     def _key(self, name: str) -> str:
-        return unicodedata.normalize("NFD", name).upper() if self._ignores_case else name
+        return _folded(name) if self._ignores_case else name

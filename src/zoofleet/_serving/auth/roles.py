@@ -48,6 +48,7 @@ _ROLES: Final = {
         "UpdateJob": _SUBMIT,
         "PauseJob": _SUBMIT,
         "ResumeJob": _SUBMIT,
+        "ReleaseResults": _SUBMIT,
         "DeleteJob": _SUBMIT,
         "WatchJob": _READ,
         "ReadResults": _READ,

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-__all__ = ["keep_returning", "return_free_memory", "reuse_large_blocks", "share_heap"]
+__all__ = ["keep_returning", "return_free_memory", "reuse_large_blocks", "reuse_message_blocks", "share_heap"]
 
 _INTERVAL: Final = 60.0
 """Seconds between two returns. Each takes some milliseconds, in which the process's threads may wait for memory."""
@@ -19,6 +19,7 @@ _LONGEST: Final = 600.0
 
 # From glibc's malloc.h.
 _M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
 _M_MMAP_MAX: Final = -4
 _M_ARENA_MAX: Final = -8
 
@@ -30,6 +31,15 @@ def share_heap() -> None:
     """
     with suppress(OSError, AttributeError):
         ctypes.CDLL("libc.so.6").mallopt(_M_ARENA_MAX, 1)
+
+
+def reuse_message_blocks() -> None:
+    """Keep some freed memory for the next messages, whose page faults would hold the GIL. Also does `share_heap`."""
+    share_heap()
+    with suppress(OSError, AttributeError):
+        libc = ctypes.CDLL("libc.so.6")
+        libc.mallopt(_M_MMAP_THRESHOLD, 32 * 1024 * 1024)
+        libc.mallopt(_M_TRIM_THRESHOLD, 64 * 1024 * 1024)
 
 
 def reuse_large_blocks() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import numpy as np
@@ -24,13 +25,17 @@ from zoofleet.v1 import vision_pb2
 
 @dataclass(frozen=True, slots=True)
 class _Encoded:
-    """The fields of the message `Flow`."""
+    """The fields of the message `Flow`. With a `path`, that file has the data."""
 
     width: int
     height: int
     encoding: int
     data: bytes
     mean_speed: float | None = None
+    path: Path | None = None
+
+    def read(self) -> bytes:
+        return self.data if self.path is None else self.path.read_bytes()
 
     def is_whole(self) -> bool:
         """Return True if `decode` is sure to succeed."""
@@ -43,7 +48,7 @@ class _Encoded:
         return self.data[: len(self.data) - size] == header_of(self.width, self.height)
 
     def decode(self) -> Float32:
-        data, size = self.data, (self.width, self.height)
+        data, size = self.read(), (self.width, self.height)
         try:
             if self.encoding == vision_pb2.FLOW_ENCODING_FLO:
                 flow = flows.decode_flo(data)
@@ -81,7 +86,7 @@ class Flow(Lazy[_Encoded]):
     ) -> vision_pb2.Flow:
         """Return the message of the same name, in the given encoding. Values that it cannot hold are clipped."""
         _, height, width = self.flow.shape
-        data = _FLOW_ENCODERS[encoding](self.flow)
+        data = FLOW_ENCODERS[encoding](self.flow)
         speed = _mean_speed(_Encoded(width, height, encoding, data).decode()) if self.flow.size else None
         return vision_pb2.Flow(width=width, height=height, encoding=encoding, data=data, mean_speed=speed)
 
@@ -109,12 +114,15 @@ class Flow(Lazy[_Encoded]):
         return render.flow_to_image(flow, legend.max_norm)
 
 
-_FLOW_ENCODERS: Final = {
+FLOW_ENCODERS: Final = {
     vision_pb2.FLOW_ENCODING_FLOAT16: flows.encode_float16,
     vision_pb2.FLOW_ENCODING_FLO: flows.encode_flo,
     vision_pb2.FLOW_ENCODING_KITTI_PNG: flows.encode_kitti_png,
     vision_pb2.FLOW_ENCODING_NPY: flows.encode_npy,
 }
+
+FILE_ENCODINGS: Final = (vision_pb2.FLOW_ENCODING_FLO, vision_pb2.FLOW_ENCODING_NPY)
+"""The encodings that are stored as they are."""
 
 _RAW_ENCODINGS: Final[dict[int, tuple[Callable[[int, int], bytes], int]]] = {
     vision_pb2.FLOW_ENCODING_FLOAT16: (lambda _width, _height: b"", 4),
@@ -130,13 +138,36 @@ def is_npy(flow: Flow | vision_pb2.Flow) -> bool:
     return encoded is not None and encoded.encoding == vision_pb2.FLOW_ENCODING_NPY
 
 
-def _file(outcome: Flow) -> bytes:
+def flow_in(file: bytes | Path, proto: vision_pb2.Flow) -> Flow:
+    """Return the flow of a message whose data are an attachment. A path is read only if the values are used."""
+    encoding = proto.encoding if is_npy(proto) else vision_pb2.FLOW_ENCODING_FLO
+    speed = proto.mean_speed if proto.HasField("mean_speed") else None
+    data, path = (b"", file) if isinstance(file, Path) else (file, None)
+    return Flow._of_encoded(_Encoded(proto.width, proto.height, encoding, data, speed, path))
+
+
+def encode_apart(outcome: Flow, encoding: vision_pb2.FlowEncoding.ValueType) -> tuple[vision_pb2.Flow, bytes]:
+    """Return a flow's message without its data, and its file."""
+    _, height, width = outcome.flow.shape
+    data = FLOW_ENCODERS[encoding](outcome.flow)
+    rounded = _Encoded(width, height, encoding, data).decode()
+    message = vision_pb2.Flow(width=width, height=height, encoding=encoding, mean_speed=_mean_speed(rounded))
+    return message, data if encoding in FILE_ENCODINGS else flows.encode_flo(rounded)
+
+
+def stored_path(outcome: object) -> Path | None:
+    """Return the path of a flow that is a file already."""
+    return outcome._encoded.path if isinstance(outcome, Flow) and outcome._encoded else None
+
+
+def file_of(outcome: Flow) -> bytes:
+    """Return a flow's `.npy` or `.flo` file."""
     encoded = outcome._encoded
     if encoded is None or encoded.encoding == vision_pb2.FLOW_ENCODING_KITTI_PNG:
         return flows.encode_flo(outcome.flow)
     if encoded.encoding == vision_pb2.FLOW_ENCODING_FLOAT16:
         return flows.float16_to_flo(encoded.data, encoded.width, encoded.height)
-    return encoded.data
+    return encoded.read()
 
 
 def _mean_speed(flow: Float32) -> float:
@@ -158,5 +189,5 @@ KIND: Final = OutcomeKind(
     _record,
     lambda _: "optical flow",
     encode=lambda outcome, task: outcome.to_proto(task.estimate_flow.flow_encoding),
-    attachment=_file,
+    attachment=file_of,
 )

@@ -1,0 +1,71 @@
+-- Attachments in the blob store. A job is paced if an output or a reader saves them: it then waits for that.
+
+-- Returns the bytes that a paced job may have unsaved, and may keep of saved ones; and the used share of its tenant's quota.
+local function attachment_limits(job)
+  local tenant, quota = unpack(redis.call('HMGET', key('job', job), 'tenant', 'files:quota'))
+  return math.min(math.ceil(quota / 8), 2 ^ 31), (redis.call('HGET', key('blobs', 'bytes'), tenant) or 0) / quota
+end
+
+local function is_paced(job)
+  local saved, rule = unpack(redis.call('HMGET', key('job', job), 'files:saved', 'output:rule'))
+  return saved or rule
+end
+
+-- Whether a job must wait until more of its attachments are saved.
+local function is_ahead_of_reader(job)
+  local unsaved = tonumber(redis.call('HGET', key('job', job), 'files:unsaved') or 0)
+  if unsaved == 0 or not is_paced(job) then
+    return false
+  end
+  local window, used = attachment_limits(job)
+  return unsaved >= window or used > 0.75
+end
+
+-- Updates the tenant's bytes. What running chunks add to a full window does not count, so that it blocks no other job.
+local function count_attachments(job)
+  local name = key('job', job)
+  local tenant, unsaved, kept, counted = unpack(redis.call('HMGET', name, 'tenant', 'files:unsaved', 'files:kept', 'files:counted'))
+  local bytes = (kept or 0) + (is_paced(job) and math.min(unsaved, (attachment_limits(job))) or unsaved)
+  redis.call('HSET', name, 'files:counted', whole(bytes))
+  count_blobs('results/' .. job, tenant, whole(bytes - (counted or 0)))
+end
+
+-- Notes the attachments of the result that was just recorded. `files` is their bytes and names, separated by spaces.
+local function add_attachments(job, files, quota)
+  redis.call('ZADD', key('job', job, 'files'), positions[job], files)
+  redis.call('HINCRBY', key('job', job), 'files:unsaved', string.match(files, '%d+'))
+  redis.call('HSET', key('job', job), 'files:quota', quota)
+  count_attachments(job)
+end
+
+-- Notes that the attachments up to a position are saved. Once any must be dropped, all saved ones are.
+local function release_attachments(job, position)
+  local name, files = key('job', job), key('job', job, 'files')
+  local saved, dropped, room = unpack(redis.call('HMGET', name, 'files:saved', 'files:dropped', 'output:room'))
+  local last = tonumber(redis.call('ZRANGE', files, -1, -1, 'WITHSCORES')[2])
+  if not last then
+    return
+  end
+  position = math.max(math.min(position, last), saved or 0)
+  local bytes = 0
+  for _, entry in ipairs(redis.call('ZRANGEBYSCORE', files, '(' .. (saved or 0), position)) do
+    bytes = bytes + string.match(entry, '%d+')
+  end
+  redis.call('HSET', name, 'files:saved', position)
+  redis.call('HINCRBY', name, 'files:unsaved', whole(0 - bytes))
+  local window, used = attachment_limits(job)
+  if redis.call('HINCRBY', name, 'files:kept', whole(bytes)) > window or used > 0.5 or dropped then
+    local now = now_ms()
+    for _, entry in ipairs(redis.call('ZRANGEBYSCORE', files, 0, position)) do
+      for file in string.gmatch(entry, ' (%S+)') do
+        redis.call('ZADD', key('blobs', 'trash'), now, 'results/' .. job .. '/' .. file)
+      end
+    end
+    redis.call('ZREMRANGEBYSCORE', files, 0, position)
+    redis.call('HSET', name, 'files:dropped', position, 'files:kept', 0)
+  end
+  count_attachments(job)
+  if waits_for_output(job) and tonumber(room or 1) > 0 and not is_ahead_of_reader(job) then
+    resume_job(job)
+  end
+end

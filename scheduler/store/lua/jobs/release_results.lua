@@ -1,0 +1,12 @@
+-- Paces a job without an output by its reader.
+--
+-- @job
+-- @position  the reader has saved the attachments up to here
+
+run_when_full()
+local tenant, rule = unpack(redis.call('HMGET', key('job', job), 'tenant', 'output:rule'))
+if tenant and not rule then
+  redis.call('HSETNX', key('job', job), 'files:saved', 0)
+  release_attachments(job, tonumber(position))
+end
+return 1

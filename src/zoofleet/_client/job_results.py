@@ -1,0 +1,78 @@
+"""Reads the messages of a job's results, and saves their attachments."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from typing import Any
+
+import grpc.aio
+
+from zoofleet._client.connection import responses, taken
+from zoofleet._client.retry import Backoff
+from zoofleet._outputs.downloads import Downloads
+from zoofleet._values.attachments import FileJoiner, FilePart, attachments_of, deserializer
+from zoofleet._wire.calls import typed_errors
+from zoofleet._wire.limits import MAX_RESULT_BYTES
+from zoofleet._wire.parts import Joiner
+from zoofleet.errors import PermissionDeniedError, UnavailableError, UnimplementedError
+from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc, vision_pb2
+
+
+class ResultReader:
+    """One pass over a job's results. With `downloads`, attachments are saved there before their results are yielded."""
+
+    def __init__(self, channel: grpc.aio.Channel, name: str, downloads: Downloads | None, *, follow: bool) -> None:
+        self._channel = channel
+        self._name = name
+        self._downloads = downloads
+        self._request = jobs_pb2.ReadResultsRequest(
+            name=name, follow=follow, accepts_batches=True, accepts_attachments=downloads is not None
+        )
+
+    async def batches(self, backoff: Backoff) -> AsyncGenerator[list[vision_pb2.Result]]:
+        """Yield the results by message, and resume if the connection breaks."""
+        while True:
+            try:
+                async with aclosing(self._attempt(backoff)) as batches:
+                    async for results in batches:
+                        yield results
+                return
+            except UnavailableError as error:
+                await backoff.pause(error)
+
+    async def _attempt(self, backoff: Backoff) -> AsyncGenerator[list[vision_pb2.Result]]:
+        request, downloads = self._request, self._downloads
+        if downloads is not None:
+            request.saved_cursor = downloads.cursor(self._name)
+            await self._release(request.saved_cursor)
+        read: Any = self._channel.unary_stream(
+            "/zoofleet.v1.Jobs/ReadResults",
+            request_serializer=jobs_pb2.ReadResultsRequest.SerializeToString,
+            response_deserializer=deserializer(jobs_pb2.ReadResultsResponse),
+        )
+        joiner, files, has_new_files = Joiner(vision_pb2.Result, MAX_RESULT_BYTES), FileJoiner(), False
+        async with aclosing(responses(read(request))) as stream:
+            async for response in stream:
+                if downloads is not None and isinstance(response, FilePart):
+                    if blocks := files.add(response):
+                        await asyncio.to_thread(downloads.save, response.name, blocks)
+                        has_new_files = True
+                    continue
+                backoff.progress()
+                if not (results := taken(joiner, response)):
+                    continue
+                if downloads is not None:
+                    downloads.require(self._name, (each for result in results for each in attachments_of(result)))
+                    if has_new_files:
+                        downloads.advance(self._name, response.cursor)
+                        await self._release(response.cursor)
+                request.cursor, has_new_files = response.cursor or request.cursor, False
+                yield results
+
+    async def _release(self, cursor: str) -> None:
+        stub: Any = jobs_pb2_grpc.JobsStub(self._channel)
+        # With an older scheduler, or a token that may only read, the cluster keeps everything.
+        with suppress(UnimplementedError, PermissionDeniedError), typed_errors():
+            await stub.ReleaseResults(jobs_pb2.ReleaseResultsRequest(name=self._name, cursor=cursor))

@@ -1,0 +1,73 @@
+"""The attachments that a run has saved in its `--out` folder, so that the cluster may drop them.
+
+A resumed run reads its job from the start, so they stay until the run is complete. Flows are hard links to them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zoofleet._outputs.updates.result_file import naming
+from zoofleet.errors import DataLossError
+from zoofleet.v1 import vision_pb2
+
+_FOLDER: Final = ".zoofleet-downloads"
+
+
+class Downloads:
+    """The saved attachments in an `--out` folder. Its methods block, and raise OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder / _FOLDER
+
+    def load(self, attachment: vision_pb2.Attachment) -> Path:
+        """Return the path of a saved attachment."""
+        return self._path(attachment.name)
+
+    def save(self, name: str, blocks: Iterable[bytes | memoryview]) -> None:
+        """Write a file whole, or not at all."""
+        self._folder.mkdir(exist_ok=True)
+        partial = self._folder / "partial"
+        with naming(partial), partial.open("wb") as file:
+            file.writelines(blocks)
+        partial.replace(self._path(name))
+
+    def cursor(self, job: str) -> str:
+        """Return the cursor up to which a job's attachments are saved; empty for none."""
+        with suppress(FileNotFoundError):
+            return self._path(job).read_text("utf-8")
+        return ""
+
+    def advance(self, job: str, cursor: str) -> None:
+        """Note that a job's attachments are saved up to a cursor."""
+        self.save(job, [cursor.encode()])
+
+    def require(self, job: str, attachments: Iterable[vision_pb2.Attachment]) -> None:
+        """Raise DataLossError unless the attachments are saved."""
+        for attachment in attachments:
+            if not (path := self.load(attachment)).exists() or path.stat().st_size != attachment.size_bytes:
+                raise DataLossError(
+                    f"a flow or label map of {job} is missing from {self._folder}; if a scheduler is older than 0.7, "
+                    "upgrade it and repeat the command, and otherwise use a new output folder"
+                )
+
+    def remove(self) -> None:
+        """Delete all of them."""
+        shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _path(self, name: str) -> Path:
+        return self._folder / hashlib.sha256(name.encode()).hexdigest()[:32]  # a server must not choose paths
+
+
+def link(download: Path, path: Path) -> None:
+    """Give a download its name among the results."""
+    path.unlink(missing_ok=True)
+    try:
+        path.hardlink_to(download)
+    except OSError:  # some file systems have no links
+        shutil.copyfile(download, path)

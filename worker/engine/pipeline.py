@@ -26,6 +26,7 @@ from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.engine.full_images import FullImages
+from zoofleet.worker.engine.gathering import Gathering, Part, joined
 from zoofleet.worker.engine.items import Item
 from zoofleet.worker.engine.postprocess_pool import Encoders
 from zoofleet.worker.engine.preparation import Preparation
@@ -123,6 +124,7 @@ class Pipeline:
         self.slots = Slots(slots, reserved=max(slots // _RESERVED_SHARE, min(slots - 1, 1)))
         """Callers of `post` and `run` hold one for each item."""
         self._encoders: Encoders[Callable[[], None]] = Encoders(threads, lambda hand_over: hand_over())
+        self._gathering = Gathering(lambda parts: self._encoders.post(functools.partial(self._finish_parts, parts)))
         serving = None
         if device.type == "cuda":
             serving = Serving(residency.evict_idle, self.batcher.between_batches)
@@ -278,10 +280,12 @@ class Pipeline:
         by_task: defaultdict[tuple[int, object], list[tuple[Work, int]]] = defaultdict(list)
         for each, index in self._rows.pop(raw.batch):
             by_task[id(each.spec.options), each.spec.encode_batch].append((each, index))
-        for rows in by_task.values():
+        for task, rows in by_task.items():
             step = functools.partial(self._finish_batch, raw.batch, rows)
             if len(by_task) == 1 and work.use.runner.finishes_at_once:
                 self._encoders.run(step)  # waking another thread would take longer
+            elif raw.batch.offsets is not None and rows[0][0].spec.bulk:
+                self._gathering.add((task, work.use.runner), (raw.batch, rows), self.inflight_count)
             else:
                 self._encoders.post(step)
 
@@ -326,6 +330,15 @@ class Pipeline:
             self._encoders.post(functools.partial(self._finish_batch, outputs, [row]))
         return self._finish_batch(outputs, rows[:1])
 
+    def _finish_parts(self, parts: Sequence[Part]) -> Callable[[], None]:
+        try:
+            whole = joined(parts)
+        except Exception:  # noqa: BLE001 - such as no memory for the copy
+            whole = parts[0]
+            for part in parts[1:]:
+                self._encoders.post(functools.partial(self._finish_batch, *part))
+        return self._finish_batch(*whole)
+
     def _success(self, works: Sequence[Work], answers: Sequence[Any], began: float) -> Callable[[], None]:
         for work in works:
             if work.spec.observe is not None:
@@ -338,12 +351,12 @@ class Pipeline:
 
     def _succeeded(self, works: Sequence[Work], answers: Sequence[Any], seconds: float) -> None:
         now, counts, count = time.monotonic(), self._answered(works), len(works)
-        began, ended = works[0].entry.forward
         self.batcher.measurements.encoded(works[0].entry.group[0], seconds / count, count)
         counts.item_count += count
-        counts.forward_seconds += (ended - began) * count
         counts.encode_seconds += seconds
         for work, answer in zip(works, answers, strict=True):
+            began, ended = work.entry.forward
+            counts.forward_seconds += ended - began
             counts.item_seconds += now - work.start
             counts.decode_seconds += work.entry.decode_seconds
             counts.wait_seconds += began - work.entry.queued

@@ -50,6 +50,7 @@ MODELS = {
     "resnet50@IMAGENET1K_V1": CLASSIFIER,
     "resnet50@IMAGENET1K_V2": CLASSIFIER,
     "deeplabv3_resnet50": "lraspp_mobilenet_v3_large@SHAPES_V1",
+    "raft_small": "raft_small@SHAPES_V1",
     "r3d_18": "r3d_18@random",
     "raft_large@C_T_V1": "raft_small@SHAPES_V1",
 }
@@ -156,12 +157,15 @@ def test_the_protos_compile(home: tuple[Path, Up]) -> None:
 @pytest.mark.cluster
 def test_datasets(home: tuple[Path, Up], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save_photos(tmp_path / "photos", 3)
-    (tmp_path / "recordings").symlink_to(home[0] / "recordings")
+    for name in ("recordings", "clip.mp4"):
+        (tmp_path / name).symlink_to(home[0] / name)
     (path := tmp_path / "masks.onnx").write_bytes(graphs.yolo(masks=True))
     monkeypatch.setitem(MODELS, "maskrcnn_resnet50_fpn", model := "onnx_detector@masks")
     with Client(home[1].address) as client:
         client.add_weights(model, path, onnx=OnnxRecipe("yolo"), preprocessing=graphs.SQUASH, categories=graphs.COLORS)
-    assert "['recordings/a.mp4'] (1, 512)" in run("docs/datasets.md", tmp_path, home[1])
+    printed = run("docs/datasets.md", tmp_path, home[1])
+    assert "['recordings/a.mp4'] (1, 512)" in printed
+    assert re.findall(r"(?m)^(\d) float16 \(\d+, \d+, 2\)$", printed) == list("12345")
     dataset = COCO(tmp_path / "dataset/annotations/instances_default.json")
     assert len(dataset.imgs) == len(dataset.anns) == 3
     for each in dataset.anns.values():

@@ -69,7 +69,7 @@ async def pieces(data, size):
 
 @pytest.mark.parametrize("option", TASK_OPTIONS, ids=lambda option: option.name)
 def test_each_option_reaches_the_task(option):
-    texts = {"tile_size": "512", "crop_task": "resnet18", "categories": "person"}
+    texts = {"tile_size": "512", "flow_size": "256", "crop_task": "resnet18", "categories": "person"}
     by_name = {each.name: each for each in TASK_OPTIONS}
 
     def pair(row):

@@ -73,7 +73,7 @@ def test_runs_are_parsed_as_their_rows_are(tmp_path, monkeypatch, suffix, seed):
     write_list(path := tmp_path / f"list.{suffix}", seed)
     found = items_of(path)
     assert items_of(path, 703) == found[703:]
-    for name in ("tables._Table._parse_run", "json_files._parse_run", "runs._valid_ids", "runs._is_plain"):
+    for name in ("tables._Table._parse_run", "json_files._parse_run", "runs._valid_ids", "runs._run_key"):
         monkeypatch.setattr(f"{FORMATS}.{name}", lambda *_: None)
     assert found == items_of(path)
 

@@ -1,18 +1,16 @@
 """The runners of the zoo's kinds of task.
 
-Shapes: N items in a batch, C categories, D numbers in an embedding, T frames of a clip, H x W pixels of the original
-picture, h x w of what a model takes or gives.
+Shapes: N items in a batch, C categories, H x W pixels of the original picture, h x w of what a model takes or gives.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from types import MappingProxyType
-from typing import Any, Final, TypeVar, cast, final
+from typing import Any, Final, cast, final
 
 import numpy as np
-import torch
 from PIL import Image
 from torch import Tensor, nn
 
@@ -36,10 +34,11 @@ from zoofleet.models.segmentation import Segmenter
 from zoofleet.worker.runtime.device.stacks import Stacked
 from zoofleet.worker.runtime.images.jpeg_runs import Size
 from zoofleet.worker.runtime.images.yuv import resized_from_yuv
+from zoofleet.worker.runtime.runners.clip_runner import _ClipRunner
 from zoofleet.worker.runtime.runners.flow_runner import FlowRunner
 from zoofleet.worker.runtime.runners.plan import Plan
-from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS, FrameWindow, NoOptions, Prepared, Raw, Runner
-from zoofleet.worker.video.decoder_client import frames_of_clip
+from zoofleet.worker.runtime.runners.ranking import _ClassifyOptions, _RankingRunner
+from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS, NoOptions, Prepared, Raw, Runner
 
 __all__ = ["published", "runner_type"]
 
@@ -47,18 +46,6 @@ _WITHOUT_BACKBONE: Final = MappingProxyType({"weights_backbone": None})
 """Builders that take weights for the backbone alone would fetch its default ones."""
 
 _LEAST_SHRUNK_PIXELS: Final = 500_000
-
-
-@dataclass(frozen=True, slots=True)
-class _ClassifyOptions:
-    top_k: int
-    embed: bool
-    normalize: bool
-
-
-@dataclass(frozen=True, slots=True)
-class _ClipOptions(_ClassifyOptions):
-    num_frames: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,49 +64,6 @@ class _DetectOptions:
         if self.max_detections <= default or is_tiled_default:
             return 0
         return min(self.max_detections, default * TILED_DETECTIONS)  # a tile has the maximum of a whole image
-
-
-_Ranking = TypeVar("_Ranking", bound=_ClassifyOptions)
-
-
-class _RankingRunner(Runner[_Ranking]):
-    """What classifiers of images and of clips have in common. The module is one of `expose_embedding`."""
-
-    finishes_at_once = True
-
-    def outputs(self, batch: Sequence[Prepared], plan: Plan) -> tuple[Tensor, Tensor]:
-        logits, embeddings = self.form(plan)(self.collate(batch))  # (N, C), (N, D)
-        return logits, embeddings
-
-    def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
-        logits, embeddings = self.outputs(batch, plan)
-        scores = logits.sigmoid() if self.name.has_sigmoid else logits.softmax(dim=1)
-        return Stacked({"scores": scores, "embedding": embeddings})
-
-    def select(self, outputs: Stacked, options: Iterable[_Ranking]) -> Stacked:
-        scores, selected = outputs.tensors["scores"], {}
-        # Once for each `top_k`: the order of equal scores depends on it, and must not depend on other items.
-        for top_k, embed in {(each.top_k, each.embed) for each in options}:
-            selected[f"scores {top_k}"], selected[f"labels {top_k}"] = scores.topk(min(top_k, scores.shape[1]))
-            if embed:
-                selected["embedding"] = outputs.tensors["embedding"]
-        return Stacked(selected)
-
-    def finish_batch(
-        self, batch: Sequence[Prepared], outputs: Stacked, items: list[int], options: _Ranking
-    ) -> OutcomeBatch:
-        labels, scores = (outputs.array(f"{name} {options.top_k}", items) for name in ("labels", "scores"))
-        embeddings = outputs.array("embedding", items) if options.embed else None
-        if embeddings is not None and options.normalize:
-            # In float64: the squares of a random model's activations can underflow or overflow in float32.
-            norms = np.linalg.norm(embeddings.astype(np.float64), axis=1, keepdims=True)
-            embeddings = (embeddings / np.where(norms == 0, 1, norms)).astype(np.float32)
-        counts = np.full(len(items), labels.shape[1])
-        return OutcomeBatch(counts, labels.ravel(), scores.ravel(), self.categories, embeddings)
-
-    def finish(self, prepared: Prepared, raw: Raw, options: _Ranking) -> Outcome:
-        outputs = self.select(Stacked({name: values[None] for name, values in raw.items()}), [options])
-        return self.finish_batch([prepared], outputs, [0], options).outcome(0)
 
 
 class _ClassifyRunner(_RankingRunner[_ClassifyOptions]):
@@ -146,51 +90,6 @@ class _ClassifyRunner(_RankingRunner[_ClassifyOptions]):
 
     def _of_image(self, picture: Tensor, options: _ClassifyOptions, table: Tensor | None) -> Prepared:
         return Prepared((picture,), _size(picture), (), self._batch_size, table=table)
-
-
-class _ClipRunner(_RankingRunner[_ClipOptions]):
-    """Classifies clips. Each frame is preprocessed once it is decoded, so that no raw clip stays in memory."""
-
-    options = _ClipOptions
-    memory_format = torch.channels_last_3d
-
-    @classmethod
-    def window(cls, options: _ClipOptions) -> FrameWindow:
-        return FrameWindow(options.num_frames, prepares_each=True)
-
-    def decode(
-        self, media: Sequence[bytes], options: _ClipOptions, min_side: int | None = None
-    ) -> Iterator[Image.Image]:
-        (clip,) = media
-        return frames_of_clip(clip, options.num_frames, self._config.resolved_frame_pixels(), min_side)
-
-    def prepare(self, images: Iterable[Image.Image], options: _ClipOptions) -> Prepared:
-        return self.join([self._frame(image) for image in images])
-
-    def join(self, parts: Sequence[Prepared]) -> Prepared:
-        reduced_size = next((part.reduced_size for part in parts if part.reduced_size), None)
-        return replace(self._prepared([part.inputs[0] for part in parts]), reduced_size=reduced_size)
-
-    def _taken(self, inputs: Sequence[Tensor], options: _ClipOptions) -> Prepared:
-        return self._prepared(inputs)
-
-    def shape_class(self, prepared: Prepared) -> tuple[int, ...]:
-        return (prepared.inputs[0].shape[1],)  # frames
-
-    def _frame(self, image: Image.Image) -> Prepared:
-        """Preprocess a frame to (3, 1, h, w)."""
-        self._check_resized(image)
-        frame = Prepared((self._picture(image),), (image.height, image.width), (), self._batch_size)
-        return _at_original_size(frame, image)
-
-    def _made(self, image: Image.Image) -> Tensor:
-        pixels = torch.from_numpy(np.array(image)).permute(2, 0, 1)  # (3, H, W)
-        frame: Tensor = self._preset(pixels[None])
-        return frame
-
-    def _prepared(self, frames: Sequence[Tensor]) -> Prepared:
-        clip = torch.cat(list(frames), dim=1)  # (3, T, h, w)
-        return Prepared((self._transfer.pinned(clip),), (clip.shape[2], clip.shape[3]), clip.shape, self._batch_size)
 
 
 class _SegmentRunner(Runner[NoOptions]):

@@ -1,0 +1,70 @@
+"""The runner that classifies clips.
+
+Shapes: T frames of a clip, H x W pixels of a frame, h x w of what the model takes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+import torch
+from PIL import Image
+from torch import Tensor
+
+from zoofleet._media.image.reduction import original_size
+from zoofleet.worker.runtime.runners.ranking import _ClassifyOptions, _RankingRunner
+from zoofleet.worker.runtime.runners.runner import FrameWindow, Prepared
+from zoofleet.worker.video.decoder_client import frames_of_clip
+
+
+@dataclass(frozen=True, slots=True)
+class _ClipOptions(_ClassifyOptions):
+    num_frames: int
+
+
+class _ClipRunner(_RankingRunner[_ClipOptions]):
+    """Classifies clips. Each frame is preprocessed once it is decoded, so that no raw clip stays in memory."""
+
+    options = _ClipOptions
+    memory_format = torch.channels_last_3d
+
+    @classmethod
+    def window(cls, options: _ClipOptions) -> FrameWindow:
+        return FrameWindow(options.num_frames, prepares_each=True)
+
+    def decode(
+        self, media: Sequence[bytes], options: _ClipOptions, min_side: int | None = None
+    ) -> Iterator[Image.Image]:
+        (clip,) = media
+        return frames_of_clip(clip, options.num_frames, self._config.resolved_frame_pixels(), min_side)
+
+    def prepare(self, images: Iterable[Image.Image], options: _ClipOptions) -> Prepared:
+        return self.join([self._frame(image) for image in images])
+
+    def join(self, parts: Sequence[Prepared]) -> Prepared:
+        reduced_size = next((part.reduced_size for part in parts if part.reduced_size), None)
+        return replace(self._prepared([part.inputs[0] for part in parts]), reduced_size=reduced_size)
+
+    def _taken(self, inputs: Sequence[Tensor], options: _ClipOptions) -> Prepared:
+        return self._prepared(inputs)
+
+    def shape_class(self, prepared: Prepared) -> tuple[int, ...]:
+        return (prepared.inputs[0].shape[1],)  # frames
+
+    def _frame(self, image: Image.Image) -> Prepared:
+        """Preprocess a frame to (3, 1, h, w)."""
+        self._check_resized(image)
+        size, original = (image.height, image.width), original_size(image)
+        reduced_size = None if size == original else size
+        return Prepared((self._picture(image),), original, (), self._batch_size, reduced_size=reduced_size)
+
+    def _made(self, image: Image.Image) -> Tensor:
+        pixels = torch.from_numpy(np.array(image)).permute(2, 0, 1)  # (3, H, W)
+        frame: Tensor = self._preset(pixels[None])
+        return frame
+
+    def _prepared(self, frames: Sequence[Tensor]) -> Prepared:
+        clip = torch.cat(list(frames), dim=1)  # (3, T, h, w)
+        return Prepared((self._transfer.pinned(clip),), (clip.shape[2], clip.shape[3]), clip.shape, self._batch_size)

@@ -1,0 +1,69 @@
+"""What the runners that classify images and clips have in common.
+
+Shapes: N items in a batch, C categories, D numbers in an embedding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+import numpy as np
+from torch import Tensor
+
+from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.results import Outcome
+from zoofleet.worker.runtime.device.stacks import Stacked
+from zoofleet.worker.runtime.runners.plan import Plan
+from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
+
+
+@dataclass(frozen=True, slots=True)
+class _ClassifyOptions:
+    top_k: int
+    embed: bool
+    normalize: bool
+
+
+_Ranking = TypeVar("_Ranking", bound=_ClassifyOptions)
+
+
+class _RankingRunner(Runner[_Ranking]):
+    """What classifiers of images and of clips have in common. The module is one of `expose_embedding`."""
+
+    finishes_at_once = True
+
+    def outputs(self, batch: Sequence[Prepared], plan: Plan) -> tuple[Tensor, Tensor]:
+        logits, embeddings = self.form(plan)(self.collate(batch))  # (N, C), (N, D)
+        return logits, embeddings
+
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
+        logits, embeddings = self.outputs(batch, plan)
+        scores = logits.sigmoid() if self.name.has_sigmoid else logits.softmax(dim=1)
+        return Stacked({"scores": scores, "embedding": embeddings})
+
+    def select(self, outputs: Stacked, options: Iterable[_Ranking]) -> Stacked:
+        scores, selected = outputs.tensors["scores"], {}
+        # Once for each `top_k`: the order of equal scores depends on it, and must not depend on other items.
+        for top_k, embed in {(each.top_k, each.embed) for each in options}:
+            selected[f"scores {top_k}"], selected[f"labels {top_k}"] = scores.topk(min(top_k, scores.shape[1]))
+            if embed:
+                selected["embedding"] = outputs.tensors["embedding"]
+        return Stacked(selected)
+
+    def finish_batch(
+        self, batch: Sequence[Prepared], outputs: Stacked, items: list[int], options: _Ranking
+    ) -> OutcomeBatch:
+        labels, scores = (outputs.array(f"{name} {options.top_k}", items) for name in ("labels", "scores"))
+        embeddings = outputs.array("embedding", items) if options.embed else None
+        if embeddings is not None and options.normalize:
+            # In float64: the squares of a random model's activations can underflow or overflow in float32.
+            norms = np.linalg.norm(embeddings.astype(np.float64), axis=1, keepdims=True)
+            embeddings = (embeddings / np.where(norms == 0, 1, norms)).astype(np.float32)
+        counts = np.full(len(items), labels.shape[1])
+        return OutcomeBatch(counts, labels.ravel(), scores.ravel(), self.categories, embeddings)
+
+    def finish(self, prepared: Prepared, raw: Raw, options: _Ranking) -> Outcome:
+        outputs = self.select(Stacked({name: values[None] for name, values in raw.items()}), [options])
+        return self.finish_batch([prepared], outputs, [0], options).outcome(0)

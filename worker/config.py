@@ -344,6 +344,14 @@ class WorkerConfig(LimitSettings):
         panel=_DEVICE,
     )
 
+    max_download_bytes: int = setting(
+        512 * _MIB,
+        "Maximum bytes of files and shards that are downloaded ahead of decoding. Downloads pause before the limit.",
+        unit="bytes",
+        minimum=1,
+        panel=_DEVICE,
+    )
+
     max_inflight_items: int | None = setting(
         None,
         "Maximum items in flight across all streams. Reading pauses at the limit. One eighth is reserved for requests "

@@ -71,8 +71,8 @@ _LAST_WORDS_SECONDS: Final = 0.5
 _WATCH_SECONDS: Final = 1.0
 """How often the device is looked at; it is looked at more often where `hang_timeout` is below 10 s."""
 
-_FILES_PER_ITEM: Final = 8
-"""Open files per item in flight. Each store has a pool with a connection for each, and the usual limit is 1,024."""
+_FILES_PER_ITEM: Final = 12
+"""Open files per item in flight. Pools and stalled downloads hold connections, and the usual limit is 1,024."""
 
 _YOUNG_OBJECTS: Final = 10_000
 """New objects that start a garbage collection. With the default, every run of items would cause one."""

@@ -26,7 +26,7 @@ POSIX_ONLY = re.compile(
 
 IMPORT_CLIENT = f"""
 import asyncio, builtins, importlib, pkgutil, sys
-sys.modules.update(dict.fromkeys(("torch", "redis", "fsspec", "urllib3", "psutil", "prometheus_client", "jwt")))
+sys.modules.update(dict.fromkeys(("torch", "redis", "fsspec", "pycurl", "psutil", "prometheus_client", "jwt")))
 original = builtins.__import__
 def guarded(name, globals=None, *rest, **more):
     importer = (globals or {{}}).get("__name__", "")

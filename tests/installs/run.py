@@ -45,7 +45,7 @@ MINIMUM_TESTS = """
 IMPORT_ALL = """
 import importlib, pkgutil, platform, zoofleet
 for module in pkgutil.walk_packages(zoofleet.__path__, "zoofleet."):
-    if not module.name.endswith(".s3_reads") and ".libzoofleet" not in module.name:  # the s3 extra; not Python
+    if ".libzoofleet" not in module.name:  # not Python
         importlib.import_module(module.name)
 from importlib.metadata import version
 print("    Python", platform.python_version(), *(f"{name} {version(name)}" for name in ("torch", "av", "grpcio")))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
+import gc
 import itertools
 import random
 import re
@@ -14,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 from benchmarks.harness.slow_server import Site, s3_environment, serving
 from fsspec.asyn import get_loop
+from tests.support.waiting import block_until
 
 from zoofleet._inputs.cursors import UNCOUNTED
 from zoofleet._storage import object_files
@@ -121,7 +123,6 @@ def test_only_anonymous_prefixes_are_read_unsigned(site: Site) -> None:
 
 @pytest.mark.parametrize("key", ["a.jpg", "a b+c%41#?~*.jpg", "猫//é.jpg"])
 def test_direct_reads_are_signed_as_botocore_signs(site: Site, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("botocore.auth.get_current_datetime", lambda: dt.datetime(2026, 1, 1))
     monkeypatch.setenv("AWS_RESPONSE_CHECKSUM_VALIDATION", "when_required")  # or botocore signs one more header
     monkeypatch.setenv("AWS_SESSION_TOKEN", "token")
     monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-north-1")
@@ -129,6 +130,8 @@ def test_direct_reads_are_signed_as_botocore_signs(site: Site, key: str, monkeyp
     storage.read("s3://b/first", 4)
     assert storage.read(f"s3://b/{key}", 4) == b"data"
     direct = site.last_request
+    signed_at = dt.datetime.strptime(re.search(r"(?i)X-Amz-Date: (\w+)", direct)[1], "%Y%m%dT%H%M%SZ")
+    monkeypatch.setattr("botocore.auth.get_current_datetime", lambda: signed_at)
     object_files._client("s3", False, 1).files.cat_file(f"s3://b/{key}", max_concurrency=1)
     assert "User-Agent: zoofleet" in direct and "User-Agent: zoofleet" not in site.last_request
     assert re.search("Authorization: [^\r]+", direct)[0] in site.last_request
@@ -228,3 +231,27 @@ def test_refusals_of_gcs_and_azure_are_typed(raised: Exception, expected: type, 
     use(SimpleNamespace(call=call, base=""), monkeypatch)
     with pytest.raises(expected):
         STORAGE.read("gs://b/a", 4)
+
+
+def test_forbidden_objects_do_not_pile_up_clients(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer, refusal = site.answer, b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n"
+    monkeypatch.setattr(site, "answer", lambda head: refusal if "/secret " in head else answer(head))
+    site.keys, storage = ["a"], Storage(["s3://b"], connections=3)
+
+    def client_after_a_refusal():
+        assert storage.read("s3://b/a", 4) == b"data"
+        with pytest.raises(PermissionDeniedError):
+            storage.read("s3://b/secret", 4)
+        return object_files._client("s3", False, 3, "")
+
+    monkeypatch.setattr(object_files, "_RENEW_SECONDS", 100.0)
+    first = client_after_a_refusal()
+    first.created -= 200
+    assert client_after_a_refusal() is first  # it works for other objects
+    sessions = list(first.files.s3._endpoint.http_session._sessions.values())
+    first.succeeded -= 200
+    del first
+    assert storage.read("s3://b/a", 4) == b"data"
+    gc.collect()
+    assert sessions
+    block_until(lambda: all(each.closed for each in sessions), "the replaced client is closed")

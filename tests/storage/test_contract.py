@@ -1,4 +1,4 @@
-"""What `Storage` promises, on moto, Azurite and a fake of GCS."""
+"""What `Storage` promises, on MinIO, moto, Azurite and a fake of GCS."""
 
 import gzip
 import os
@@ -7,9 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from tests.support.clouds import ACCOUNT, SERVERS, file_system
+from tests.support.clouds import ACCOUNT, SERVERS, file_system, minio_server
 
 from zoofleet import errors
+from zoofleet._media.discovery import is_hidden
 from zoofleet._storage import object_files
 from zoofleet._storage.storage import Storage
 from zoofleet._wire.sources import uri_name
@@ -19,12 +20,14 @@ pytestmark = pytest.mark.slow
 STORAGE = Storage(["s3://", "gs://", "az://"])
 LARGE = random.Random(0).randbytes(9 << 20)
 only_azure = pytest.mark.parametrize("scheme", ["az"], indirect=True)
+only_s3 = pytest.mark.parametrize("scheme", ["s3", "minio"], indirect=True)
+only_moto = pytest.mark.parametrize("scheme", ["s3"], indirect=True)
 
 
-@pytest.fixture(scope="module", params=["az", "s3", "gs"])
+@pytest.fixture(scope="module", params=["az", "s3", "minio", "gs"])
 def scheme(request):
-    with SERVERS[request.param]():
-        yield request.param
+    with (SERVERS | {"minio": minio_server})[request.param]():
+        yield request.param.replace("minio", "s3")
 
 
 @pytest.fixture
@@ -127,6 +130,47 @@ def test_the_uris_of_spark_name_the_same_objects(root, scheme):
     for alias in (root.replace(f"{scheme}://bucket", each) for each in [f"{scheme}://bucket", *aliases[scheme]]):
         assert Storage([root]).read(f"{alias}/a", 4) == Storage([alias]).read(f"{root}/a", 4) == b"data"
         assert list(Storage([root]).list(f"{alias}/")) == [f"{alias}/a"] == [uri_name(f"{alias}/a")]
+
+
+@only_s3
+def test_a_pinned_version_is_read_instead_of_the_newest(scheme):
+    files, bucket = file_system("s3"), f"versions-{os.urandom(4).hex()}"
+    files.mkdir(bucket)
+    files.call_s3("put_bucket_versioning", Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    contents = [b"first", LARGE[:100_000], b"third"]
+    versions = [files.call_s3("put_object", Bucket=bucket, Key="a.jpg", Body=data)["VersionId"] for data in contents]
+    for version, data in zip(versions, contents, strict=True):
+        with STORAGE.open(uri := f"s3://{bucket}/a.jpg?versionId={version}") as file:
+            assert file.read() == STORAGE.read(uri, len(data)) == data
+    with pytest.raises(errors.NotFoundError):
+        STORAGE.read(f"s3://{bucket}/a.jpg?versionId=00000000-0000-4000-8000-000000000000", 9)
+
+
+@only_s3
+def test_direct_reads_need_no_fallback(root, monkeypatch):
+    names = ["a.jpg", "a b+c%41#?~*&=.jpg", "猫/é.jpg", "a;b,c:d@e$(f)!'[g]"]
+    for name in names:
+        STORAGE.write(f"{root}/{name}", name.encode())
+    STORAGE.read(f"{root}/a.jpg", 99)
+    assert list(STORAGE.list(f"{root}/")) == sorted(f"{root}/{name}" for name in names)
+    monkeypatch.delattr(object_files.bucket_requests, "get_block")
+    assert [STORAGE.read(f"{root}/{name}", 99).decode() for name in names] == names
+
+
+@only_moto
+def test_odd_keys_are_read_as_they_are_or_refused(root):
+    files, top = file_system("s3"), root.removeprefix("s3://bucket/")
+    names = sorted(["a/x.jpg", "a//x.jpg", "/a/x.jpg", "a/./x.jpg", "a/../x.jpg", "a/..x.jpg"])
+    for name in names:
+        files.call_s3("put_object", Bucket="bucket", Key=f"{top}/{name}", Body=name.encode())
+    assert list(STORAGE.list(f"{root}/", everything=True)) == [f"{root}/{name}" for name in names]
+    for name in names:
+        if "./" in name:
+            assert not is_hidden(f"/{name}")
+            with pytest.raises(errors.PermissionDeniedError, match="segment of its key"):
+                STORAGE.read(f"{root}/{name}", 99)
+        else:
+            assert STORAGE.read(f"{root}/{name}", 99) == name.encode()
 
 
 @only_azure

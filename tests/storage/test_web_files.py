@@ -11,8 +11,10 @@ import itertools
 import select
 import socket
 import ssl
+import subprocess
 import threading
 import time
+import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -27,8 +29,11 @@ from benchmarks.harness import slow_server
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from tests.support.tools import tool
 
 from zoofleet._storage import calls, hosts, throttle, web_files
+from zoofleet._storage.bodies import Body
+from zoofleet._storage.steps import Response
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import (
     CancelledError,
@@ -372,6 +377,23 @@ def test_https_checks_whom_it_speaks_to(
             Storage([site]).read(f"{site}/ok/data", 4)
 
 
+def test_a_certificate_in_the_systems_folder_is_trusted(
+    certified: Callable[[str], ssl.SSLContext], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tls, folder = certified("localhost"), tmp_path / "certificates"
+    folder.mkdir()
+    (tmp_path / "certificate.pem").rename(folder / "site.pem")
+    subprocess.run([tool("openssl"), "rehash", folder], check=True)
+    certified("elsewhere.test")
+    with serving(tls=tls) as (port, _):
+        site = f"https://localhost:{port}"
+        monkeypatch.setenv("SSL_CERT_DIR", str(folder))
+        assert Storage([site]).read(f"{site}/ok/data", 4) == b"data"
+        monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+        with pytest.raises(UnavailableError, match="CERTIFICATE_VERIFY_FAILED"):
+            Storage([site]).read(f"{site}/ok/data", 4)
+
+
 def test_gzip_is_decoded_within_the_limit(site: str) -> None:
     storage = Storage([site])
     assert storage.read(f"{site}/ok/gzip?4", 4) == b"xxxx"
@@ -517,3 +539,49 @@ async def test_an_endless_body_stops_when_its_call_ends() -> None:
         task.cancel()
         await asyncio.wrap_future(threads.submit(bool))
         assert ended
+
+
+def test_dot_segments_are_resolved_before_the_check() -> None:
+    with serving() as (port, paths):
+        site = f"http://127.0.0.1:{port}"
+        for path in ("/s/../ok/a", "/ok/./a", "/../ok/b/../a", "/ok/a/b/.."):
+            assert Storage([f"{site}/ok"]).read(site + path, 4) == b"data"
+        assert paths == ["/ok/a", "/ok/a", "/ok/a", "/ok/a/"]
+
+
+@pytest.mark.parametrize("size", [1, 7, 10**6])
+@pytest.mark.parametrize("form", ["gzip", "two members", "padded", "deflate", "raw deflate"])
+def test_compressed_bodies_are_decoded_whole_or_refused(form: str, size: int) -> None:
+    def decoded(packed: bytes) -> bytes:
+        parts: list[bytes] = []
+        body = Body("http://a/", parts.append, len(text), "the limit")
+        encoding = b"deflate" if "deflate" in form else b"gzip"
+        sink = body.decoded(Response([b"HTTP/1.1 200 OK\r\n", b"Content-Encoding: %b\r\n" % encoding]))
+        for start in range(0, len(packed), size):
+            sink(packed[start : start + size])
+        body.finish()
+        return b"".join(parts)
+
+    text = bytes(range(256)) + bytes(3_000_000)
+    packed = {
+        "gzip": lambda: gzip.compress(text),
+        "two members": lambda: gzip.compress(text[:100]) + gzip.compress(text[100:]),
+        "padded": lambda: gzip.compress(text) + bytes(3),
+        "deflate": lambda: zlib.compress(text),
+        "raw deflate": lambda: zlib.compress(text, wbits=-15),
+    }[form]()
+    assert decoded(packed) == text
+    with pytest.raises(InvalidArgumentError, match="Content-Encoding"):
+        decoded(packed[:-20])
+
+
+def test_a_post_whose_tunnel_leads_nowhere_fails(
+    names: dict[str, list[list[str]]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names["hooks.test"] = [["127.0.0.1"]]
+    with serving() as (proxy, _), serving() as (port, paths):  # the proxy answers 200, but the server lacks TLS
+        monkeypatch.setenv("https_proxy", f"http://me:p@127.0.0.1:{proxy}")
+        monkeypatch.setenv("no_proxy", "")
+        with pytest.raises(UnavailableError):
+            Storage(["https://"], ["127.0.0.0/8"]).post(f"https://hooks.test:{port}/ok/data", b"event", {}, 5)
+        assert not paths

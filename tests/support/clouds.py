@@ -3,8 +3,10 @@
 import os
 import socket
 import subprocess
+import tempfile
 import threading
-from contextlib import contextmanager
+import urllib.request
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import fsspec.config
@@ -12,11 +14,12 @@ import pytest
 from moto.server import create_backend_app
 from tests.support.fake_gcs import FakeGcs
 from tests.support.ports import free_port
-from tests.support.s3 import empty_bucket, point_at
+from tests.support.s3 import SECRET, empty_bucket, point_at
 from tests.support.tools import tool
 from tests.support.waiting import block_until
 from werkzeug.serving import WSGIRequestHandler, make_server
 
+from zoofleet._local.conda_forge import program
 from zoofleet._portable import locked
 from zoofleet._storage import object_files
 
@@ -60,6 +63,32 @@ def s3_server(application=None):
         point_at(url, patch)
         empty_bucket(file_system("s3"))
         yield
+
+
+@contextmanager
+def minio_server():
+    """Unlike moto, MinIO verifies signatures."""
+    address = f"127.0.0.1:{free_port()}"
+    variables = {"MINIO_ROOT_USER": "anyone", "MINIO_ROOT_PASSWORD": SECRET}
+    variables |= dict.fromkeys(("MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"), "off")
+
+    def is_ready():
+        assert server.poll() is None, "MinIO has exited"
+        with suppress(OSError), urllib.request.urlopen(f"http://{address}/minio/health/cluster") as response:
+            return response.status == 200
+
+    with tempfile.TemporaryDirectory() as folder, _environment() as patch:
+        options = ["--quiet", "--address", address, "--certs-dir", f"{folder}/certs", f"{folder}/data"]
+        command = [program("minio", "minio-server"), "server", *options]
+        with subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.DEVNULL) as server:
+            try:
+                patch.setenv("no_proxy", "127.0.0.1")
+                block_until(is_ready, "MinIO is ready")
+                point_at(f"http://{address}", patch)
+                empty_bucket(file_system("s3"))
+                yield
+            finally:
+                server.kill()
 
 
 @contextmanager

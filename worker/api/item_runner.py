@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
-from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import groupby, islice
 from typing import Any, Final, TypeAlias
 
 from google.rpc import code_pb2
 
 from zoofleet._serving.faults import fault
-from zoofleet._storage.calls import in_thread
+from zoofleet._storage.steps import Steps
 from zoofleet._values.outcomes.batch import Outcomes
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
@@ -27,10 +27,11 @@ from zoofleet.errors import (
     DeadlineExceededError,
     InvalidArgumentError,
     ItemTooLargeError,
-    UnavailableError,
     ZoofleetError,
 )
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api import downloads
+from zoofleet.worker.api.downloads import DownloadQueue, Downloads
 from zoofleet.worker.api.file_runs import read_files
 from zoofleet.worker.api.item_trace import traced_run
 from zoofleet.worker.api.job_files import JobFiles
@@ -43,7 +44,7 @@ from zoofleet.worker.engine.items import EncodedItem
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.engine.work import Spec, Work
 
-__all__ = ["LARGE_FILE_ITEMS", "SLOW_FETCH", "Given", "ItemRunner"]
+__all__ = ["Given", "ItemRunner"]
 
 Given: TypeAlias = vision_pb2.Item | bytes | ItemTooLargeError
 """An item, the bytes of its only image, or the error that is its result."""
@@ -55,23 +56,18 @@ _AVERAGED_ITEMS: Final = 32
 
 _ITEM_ID: Final = vision_pb2.Result.ITEM_ID_FIELD_NUMBER
 
-_GATHER_SECONDS: Final = 0.01
-"""Maximum time for which a downloaded bulk item waits for others to make a run with."""
-
-_LARGE_FILE_BYTES: Final = 32 * 1024 * 1024
-LARGE_FILE_ITEMS: Final = 4
-"""Maximum items with files above `_LARGE_FILE_BYTES` that a worker has fetched and not yet answered. Senders bound
-the bytes that they send, but not those of the files that their URIs name."""
-
-
-SLOW_FETCH: Final = "the file was not fetched in time"
-"""The message of an item's error after its runner's `fetch_timeout`."""
+_STALLED_WINDOWS: Final = 4
+"""Stalled downloads that a stream may have, as a multiple of its window. Large results allow only one window."""
 
 
 class _Pending(Work):
-    """An item from when it has a slot until its result is reported."""
+    """An item until its result is reported.
 
-    __slots__ = ("given", "item_id", "position", "runner", "task")
+    Attributes:
+        fetched: its media, or why they cannot be read, once that is known.
+    """
+
+    __slots__ = ("fetched", "given", "has_slot", "item_id", "position", "runner", "task")
 
     def __init__(self, runner: ItemRunner, spec: Spec, position: int, item_id: str, given: Given) -> None:
         super().__init__(spec)
@@ -79,6 +75,8 @@ class _Pending(Work):
         self.position = position
         self.item_id = item_id
         self.given = given
+        self.fetched: EncodedItem | Exception | None = None
+        self.has_slot = False
         self.task: asyncio.Task[None] | None = None
 
     def encode(self, outcome: Outcome | ZoofleetError, precision: Precision) -> vision_pb2.Result:
@@ -91,18 +89,19 @@ class _Pending(Work):
 class ItemRunner:
     """Has items worked on, and reports each result when it is ready.
 
-    Items with bytes or local files enter the pipeline in runs. A task downloads, cuts or rejects any other.
+    Items enter the pipeline in runs, after their download if they need one. A task cuts, traces or rejects any other.
 
     Args:
         config: the worker's settings, for its limits.
-        readers: the threads that read files.
-        large_files: the worker's `LARGE_FILE_ITEMS` slots.
+        readers: the threads that read local files.
+        shared: the worker's downloads.
         pipeline: does the work; items of all streams share it.
         segments: does it for items that are segments of videos.
         files_of: returns what an item may read.
         task: what to do with each item.
         on_result: called once with each item's position and result, unless the runner is closed first.
-        fetch_timeout: the seconds that a file may take; None for the storage's own limits.
+        on_stall: called with the position of an item whose source keeps it waiting, so that another may start.
+        fetch_timeout: seconds without progress after which a download fails; None for the storage's own limits.
         as_rows: whether a result from a batch is its `ResultBatch` with a row number. Otherwise it is serialized.
             Other results are messages.
         outbox: takes the attachments of segments.
@@ -112,12 +111,13 @@ class ItemRunner:
         self,
         config: WorkerConfig,
         readers: Executor,
-        large_files: asyncio.Semaphore,
+        shared: Downloads,
         pipeline: Pipeline,
         segments: Segments,
         files_of: Callable[[vision_pb2.Item], JobFiles],
         task: VisionTask,
         on_result: Callable[[int, Any], None],
+        on_stall: Callable[[int], None],
         fetch_timeout: float | None = None,
         *,
         as_rows: bool = False,
@@ -126,18 +126,17 @@ class ItemRunner:
         self._outbox = outbox
         self._config = config
         self._readers = readers
-        self._large_files = large_files
         self._pipeline = pipeline
         self._segments = segments
         self._files_of = files_of
         self._task = task
         self._on_result = on_result
-        self._fetch_timeout = fetch_timeout
         self._as_rows = as_rows
         encode_batch = None if task.has_png_masks else self._encode_batch
         self._spec = Spec(task.model, task.options, task.precision, task.bulk, encode_batch=encode_batch)
         self._media_count = task.kind.media_count
-        self._takes_runs = task.subimages is None and not task.message.HasField("video")
+        self._is_video = task.message.HasField("video")
+        self._takes_runs = task.subimages is None and not self._is_video
         # A range holds the encoded label maps of a whole part anyway, and images of mixed sizes need many to batch.
         is_large = not self._takes_runs or (task.has_large_results and not (as_rows and task.kind is TaskKind.SEGMENT))
         self.stream_items = config.resolved_stream_items(large_results=is_large)
@@ -145,30 +144,48 @@ class ItemRunner:
         self.run_items = config.resolved_run_items(large_results=is_large) if task.bulk else 1
         """How many of them it should start together."""
         self._items: dict[int, _Pending] = {}
-        """The items that hold a slot, by their positions."""
+        """The items without a result, by their positions."""
+        self._slot_count = 0
         self._unwanted: set[int] = set()
-        """The positions of items that were cancelled before they had a slot."""
+        """The positions of items that were cancelled before they arrived."""
         self.started_count = 0
-        """The items that have had a slot."""
+        """The items that will get a result, or have one."""
         self._item_bytes: float = _ASSUMED_BYTES
         """The recent average size of an item's media."""
         self._has_ended = asyncio.Event()
         self._reads: set[asyncio.Task[None]] = set()
-        self._downloaded: list[tuple[_Pending, EncodedItem]] = []
+        self.downloads = DownloadQueue[_Pending](
+            shared,
+            self._media_of,
+            self._on_arrival,
+            lambda pending: on_stall(pending.position),
+            self.stream_items * (1 if task.has_large_results else _STALLED_WINDOWS),
+            fetch_timeout,
+        )
+        """The items whose files are not read yet."""
+        self._arrived: dict[_Pending, None] = {}
+        """The downloaded items that wait for slots, in order."""
+        self._admitting: asyncio.Task[None] | None = None
         self._is_traced = is_traced()
         self._trace = trace_of()
         """The context of the call's trace, until the first item has taken it: that one's stages stand for all."""
 
     async def start(self, items: Sequence[tuple[str, Given]]) -> None:
-        """Start items, given with their ids, as slots become free. Their positions count up from 0."""
-        while items:
-            while len(self._items) * self._item_bytes > _STREAM_BYTES:
-                self._has_ended.clear()
-                await self._has_ended.wait()
-            count = await self._pipeline.slots.take(min(len(items), self.run_items), bulk=self._task.bulk)
-            run = [_Pending(self, self._spec, at, *each) for at, each in enumerate(items[:count], self.started_count)]
-            items, self.started_count = items[count:], self.started_count + count
-            self._start_run(run)
+        """Start items, given with their ids. Their positions count up from 0. Only downloads need no free slot."""
+        for needs_download, group in groupby(items, self._needs_download):
+            rest = list(group)
+            if needs_download:
+                self.downloads.add(self._accept(rest, have_slots=False))
+                continue
+            while rest:
+                count = await self._take_slots(len(rest))
+                self._start_run(self._accept(rest[:count], have_slots=True))
+                del rest[:count]
+
+    def abandon_download(self, position: int) -> None:
+        """Let an item fail with `SLOW_FETCH` if it is still being downloaded."""
+        if (pending := self._items.get(position)) is not None:
+            self.downloads.abandon(pending)
 
     def cancel(self, position: int) -> None:
         """Drop an item unless it runs already, even if it has not arrived yet. Its result is then CANCELLED."""
@@ -184,6 +201,8 @@ class ItemRunner:
             self._drop(pending)
         for read in self._reads:
             read.cancel()
+        if self._admitting is not None:
+            self._admitting.cancel()
 
     def _drop(self, pending: _Pending) -> None:
         self._release(pending)
@@ -198,22 +217,79 @@ class ItemRunner:
 
     def _release(self, pending: _Pending) -> None:
         del self._items[pending.position]
+        if pending.has_slot:
+            self._release_slot(pending)
+        if not isinstance(pending.given, bytes):
+            self._arrived.pop(pending, None)
+            self.downloads.end(pending)
+
+    def _release_slot(self, pending: _Pending) -> None:
+        pending.has_slot = False
+        self._slot_count -= 1
         self._pipeline.slots.release(bulk=self._task.bulk)
         self._has_ended.set()
 
-    def _start_run(self, run: Sequence[_Pending]) -> None:
-        ready: list[tuple[_Pending, EncodedItem]] = []
-        unread: list[tuple[_Pending, JobFiles, list[str], list[str]]] = []
-        self._items.update({pending.position: pending for pending in run})
+    async def _take_slots(self, wanted: int) -> int:
+        while self._slot_count * self._item_bytes > _STREAM_BYTES:
+            self._has_ended.clear()
+            await self._has_ended.wait()
+        return await self._pipeline.slots.take(min(wanted, self.run_items), bulk=self._task.bulk)
+
+    def _accept(self, items: Sequence[tuple[str, Given]], *, have_slots: bool) -> list[_Pending]:
+        """Give items their positions, and return those that have not been cancelled."""
+        run = [_Pending(self, self._spec, at, *each) for at, each in enumerate(items, self.started_count)]
+        self.started_count += len(run)
+        self._slot_count += len(run) * have_slots
         for pending in run:
-            item = pending.given
-            if isinstance(item, vision_pb2.Item) and item.waiting_count:
+            self._items[pending.position] = pending
+            pending.has_slot = have_slots
+            if isinstance(item := pending.given, vision_pb2.Item) and item.waiting_count:
                 self._pipeline.waiting[self._task.model] = item.waiting_count
             if pending.position in self._unwanted:
                 self._unwanted.remove(pending.position)
                 self.cancel(pending.position)
-            elif isinstance(item, ItemTooLargeError) or not self._is_plain(pending.item_id, item):
+        return [pending for pending in run if not pending.cancelled]
+
+    def _needs_download(self, entry: tuple[str, Given]) -> bool:
+        """Return whether a valid item has files that are not read as part of a run of local files."""
+        item_id, item = entry
+        if not isinstance(item, vision_pb2.Item) or self._is_video:
+            return False
+        if not any(media.HasField("uri") for media in item.media) or self._problem(item_id, item) is not None:
+            return False
+        return not (_local_uris(item) and self._joins_runs(item))
+
+    def _problem(self, item_id: str, item: vision_pb2.Item) -> ZoofleetError | None:
+        """Return why an item cannot run, as far as that shows before its media are read."""
+        try:
+            if item.HasField("deadline") and is_late(deadline_of(item)):
+                return DeadlineExceededError("the item's deadline had passed when it arrived")
+        except ZoofleetError as error:
+            return error
+        if len(item_id.encode()) > MAX_ITEM_ID_BYTES:
+            return InvalidArgumentError(f"an item_id of {len(item_id.encode())} bytes; accepted: {MAX_ITEM_ID_BYTES}")
+        if len(item.media) != self._media_count and not self._is_video:
+            method = self._task.kind.method
+            return InvalidArgumentError(f"{len(item.media)} media in an item; {method} takes {self._media_count}")
+        return None
+
+    def _joins_runs(self, item: vision_pb2.Item | bytes) -> bool:
+        """Return False if an item has to be cut or traced."""
+        return self._takes_runs and not (self._is_traced and (self._trace or getattr(item, "traceparent", "")))
+
+    def _start_run(self, run: Sequence[_Pending]) -> None:
+        """Start items that have slots."""
+        ready: list[tuple[_Pending, EncodedItem]] = []
+        unread: list[tuple[_Pending, JobFiles, list[str], list[str]]] = []
+        for pending in run:
+            item = pending.given
+            if isinstance(item, ItemTooLargeError) or not self._is_plain(pending, item):
                 self._start_task(pending)
+                continue
+            if not isinstance(item, bytes) and item.HasField("deadline"):
+                pending.spec = replace(self._spec, deadline=deadline_of(item))
+            if isinstance(pending.fetched, EncodedItem):
+                ready.append((pending, pending.fetched))
             elif not isinstance(item, bytes) and (uris := _local_uris(item)):
                 files = self._files_of(item)
                 unread.append((pending, files, uris, files.versions(item)))
@@ -223,43 +299,74 @@ class ItemRunner:
                 self._start_task(pending)
         self._post(ready)
         if unread:
-            limit = min(self._config.max_item_bytes, _LARGE_FILE_BYTES)
+            limit = min(self._config.max_item_bytes, downloads.LARGE_FILE_BYTES)
             self._reads.add(read := asyncio.create_task(read_files(unread, limit, self._readers, self._post)))
             read.add_done_callback(self._reads.discard)
 
-    def _is_plain(self, item_id: str, item: vision_pb2.Item | bytes) -> bool:
-        """Return False if an item may have to be cut, traced or rejected."""
-        if not self._takes_runs or (self._is_traced and (self._trace or getattr(item, "traceparent", ""))):
+    def _is_plain(self, pending: _Pending, item: vision_pb2.Item | bytes) -> bool:
+        if not self._joins_runs(item):
             return False
         if isinstance(item, bytes):
             return self._media_count == 1
-        is_valid = len(item.media) == self._media_count and len(item_id.encode()) <= MAX_ITEM_ID_BYTES
-        return is_valid and not item.HasField("deadline")
+        if pending.fetched is not None:
+            return not self.downloads.is_large(pending)
+        return self._problem(pending.item_id, item) is None
 
     def _inline(self, item: vision_pb2.Item | bytes) -> EncodedItem | None:
         media = [item] if isinstance(item, bytes) else [each.data for each in item.media]
         return EncodedItem(media) if all(media) and max(map(len, media)) <= self._config.max_item_bytes else None
 
     def _post(self, run: Sequence[tuple[_Pending, EncodedItem | None]]) -> None:
-        """Pass items to the pipeline. A task takes each that lacks its bytes, or all if the model must be loaded."""
+        """Pass items to the pipeline, or to tasks if the model must be loaded. Those without bytes are read again."""
         ready = [(pending, encoded) for pending, encoded in run if encoded is not None and not pending.cancelled]
-        for _, item in ready:
+        for pending, item in ready:
             self._item_bytes += (sum(map(len, item.media)) - self._item_bytes) / _AVERAGED_ITEMS
-        is_posted = bool(ready) and self._pipeline.post(ready)
-        for pending, encoded in run:
-            if not pending.cancelled and (encoded is None or not is_posted):
-                self._start_task(pending, may_join_run=False)
+            pending.fetched = None  # the pipeline frees the bytes once they are decoded
+        if ready and not self._pipeline.post(ready):
+            for pending, item in ready:
+                pending.fetched = item
+                self._start_task(pending)
+        if failed := [pending for pending, encoded in run if encoded is None and not pending.cancelled]:
+            for pending in failed:
+                self._release_slot(pending)
+            self.downloads.add(failed)
 
-    def _post_downloaded(self) -> None:
-        run, self._downloaded = self._downloaded, []
-        self._post(run)
+    def _media_of(self, pending: _Pending, max_file_bytes: int) -> Steps[list[bytes]]:
+        item = pending.given
+        assert isinstance(item, vision_pb2.Item)  # noqa: S101 - others have no URIs
+        files = self._files_of(item)
+        return self._read(files, item, files.versions(item), max_file_bytes)
 
-    def _join_run(self, pending: _Pending, encoded: EncodedItem) -> None:
-        self._downloaded.append((pending, encoded))
-        if len(self._downloaded) >= self.run_items:
-            self._post_downloaded()
-        elif len(self._downloaded) == 1:
-            asyncio.get_running_loop().call_later(_GATHER_SECONDS, self._post_downloaded)
+    def _read(self, files: JobFiles, item: vision_pb2.Item, versions: list[str], max_bytes: int) -> Steps[list[bytes]]:
+        found = []
+        for media, version in zip(item.media, versions, strict=True):
+            is_file = media.HasField("uri")
+            found.append((yield from files.fetch(media.uri, version, max_bytes)) if is_file else self._data_of(media))
+        return found
+
+    def _on_arrival(self, arrived: Sequence[tuple[_Pending, list[bytes] | Exception]]) -> None:
+        for pending, media in arrived:
+            if isinstance(media, Exception):
+                pending.fetched = media
+                self._start_task(pending)
+            else:
+                pending.fetched = EncodedItem(media)
+                self._arrived[pending] = None
+        if self._arrived and (self._admitting is None or self._admitting.done()):
+            self._admitting = asyncio.create_task(self._admit())
+
+    async def _admit(self) -> None:
+        """Start the downloaded items as slots become free."""
+        while self._arrived:
+            count = await self._take_slots(len(self._arrived))
+            run = list(islice(self._arrived, count))  # some may have been cancelled meanwhile
+            self._pipeline.slots.release(count - len(run), bulk=self._task.bulk)
+            self._slot_count += len(run)
+            for pending in run:
+                del self._arrived[pending]
+                pending.has_slot = True
+            self.downloads.take(run)
+            self._start_run(run)
 
     def _encode_batch(self, works: Sequence[_Pending], outcomes: Outcomes) -> Sequence[Any]:
         batch = self._task.results(works, outcomes)
@@ -268,46 +375,39 @@ class ItemRunner:
         results = zip(works, batch.serialized(), strict=True)
         return [string_field(_ITEM_ID, work.item_id) + result for work, result in results]
 
-    def _start_task(self, pending: _Pending, *, may_join_run: bool = True) -> None:
-        pending.task = asyncio.create_task(self._answer(pending, may_join_run and self._takes_runs))
+    def _start_task(self, pending: _Pending) -> None:
+        pending.task = asyncio.create_task(self._answer(pending))
 
-    async def _answer(self, pending: _Pending, may_join_run: bool) -> None:
+    async def _answer(self, pending: _Pending) -> None:
         if self._is_traced and (parent := getattr(pending.given, "traceparent", "") or self._trace):
             self._trace = ""
             with traced_run(self._task.message.model, parent) as trace:
-                result = await self._result(pending, observe=trace.ran)
-                if result is not None and result.HasField("error"):
+                result = await self._result(pending, trace.ran)
+                if result.HasField("error"):
                     trace.error = code_pb2.Code.Name(result.error.code)
         else:
-            result = await self._result(pending, may_join_run=may_join_run)
-        if result is not None:
-            self._end(pending, result)
+            result = await self._result(pending)
+        self._end(pending, result)
 
     async def _result(
-        self, pending: _Pending, *, may_join_run: bool = False, observe: Callable[[Entry, float], object] | None = None
-    ) -> vision_pb2.Result | None:
-        """Return an item's result, or None once it has joined a run."""
+        self, pending: _Pending, observe: Callable[[Entry, float], object] | None = None
+    ) -> vision_pb2.Result:
         item_id, item = pending.item_id, pending.given
+        fetched, pending.fetched = pending.fetched, None
         if isinstance(item, bytes):
             item = vision_pb2.Item(media=[vision_pb2.Media(data=item)])
         try:
             if isinstance(item, ItemTooLargeError):
                 raise item
+            if isinstance(fetched, Exception):
+                raise fetched
+            if fetched is None and (problem := self._problem(item_id, item)) is not None:
+                raise problem
             deadline = deadline_of(item)
-            if is_late(deadline):
-                raise DeadlineExceededError("the item's deadline had passed when it arrived")
-            if len(item_id.encode()) > MAX_ITEM_ID_BYTES:
-                raise InvalidArgumentError(
-                    f"an item_id of {len(item_id.encode())} bytes; accepted: {MAX_ITEM_ID_BYTES}"
-                )
-            if self._task.message.HasField("video"):
+            if self._is_video:
                 return await self._segments.run(self._task, item_id, item, deadline, self._sender(pending, item))
-            async with self._fetched(item) as encoded:
-                if may_join_run and sum(map(len, encoded.media)) <= _LARGE_FILE_BYTES:
-                    pending.spec = self._spec if deadline is None else replace(self._spec, deadline=deadline)
-                    self._join_run(pending, encoded)
-                    return None
-                return await self._task.run(self._pipeline, item_id, encoded, deadline, observe)
+            encoded = fetched or EncodedItem([self._data_of(media) for media in item.media])
+            return await self._task.run(self._pipeline, item_id, encoded, deadline, observe)
         except ZoofleetError as error:
             failure = error
         except Exception:  # noqa: BLE001 - one item must not end the others
@@ -321,41 +421,10 @@ class ItemRunner:
         prefix = f"{item.attachment_prefix}-{pending.position}"
         return functools.partial(self._outbox.send_file, lambda frame: f"{prefix}-{frame.item_id}")
 
-    @asynccontextmanager
-    async def _fetched(self, item: vision_pb2.Item) -> AsyncIterator[EncodedItem]:
-        """Yield an item with its files. If one turns out to be large, it is fetched again once a slot is free."""
-        limit = self._config.max_item_bytes
-        encoded = None
-        try:
-            encoded = await self._encoded(item, min(limit, _LARGE_FILE_BYTES))
-        except ItemTooLargeError:
-            if limit <= _LARGE_FILE_BYTES:
-                raise
-        if encoded is not None:
-            yield encoded
-        else:
-            async with self._large_files:
-                yield await self._encoded(item, limit)
-
-    async def _encoded(self, item: vision_pb2.Item, max_file_bytes: int) -> EncodedItem:
-        """Check an item, and fetch those of its media that are given by URI."""
-        kind = self._task.kind
-        if len(item.media) != kind.media_count:
-            raise InvalidArgumentError(f"{len(item.media)} media in an item; {kind.method} takes {kind.media_count}")
-        files = self._files_of(item)
-        wanted = zip(item.media, files.versions(item), strict=True)
-        return EncodedItem([await self._bytes_of(files, media, version, max_file_bytes) for media, version in wanted])
-
-    async def _bytes_of(self, files: JobFiles, media: vision_pb2.Media, version: str, max_file_bytes: int) -> bytes:
+    def _data_of(self, media: vision_pb2.Media) -> bytes:
+        """Return the bytes of media that are not given by URI."""
         limit = self._config.max_item_bytes
         which = media.WhichOneof("source")
-        if which == "uri":
-            read = functools.partial(files.read, media.uri, version, max_file_bytes)
-            try:
-                async with asyncio.timeout(self._fetch_timeout):
-                    return await in_thread(read, self._readers)
-            except TimeoutError:
-                raise UnavailableError(SLOW_FETCH) from None
         if which is None:
             raise InvalidArgumentError("media has neither data nor uri")
         if which == "segment":

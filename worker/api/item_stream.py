@@ -28,7 +28,7 @@ class ItemStream:
 
     Args:
         config: the worker's settings, for its limits.
-        new_runner: returns the runner of the items, given what takes its results and the `outbox`.
+        new_runner: returns the runner of the items, given its callbacks and the `outbox`.
         task: what to do with each item.
         context: the call that results are written to.
         takes_batches: whether the client takes several results in one message.
@@ -45,7 +45,7 @@ class ItemStream:
     ) -> None:
         self._config = config
         self._outbox = Outbox(context)
-        self._runner = new_runner(self._add, outbox=self._outbox)
+        self._runner = new_runner(self._add, self._on_stall, outbox=self._outbox)
         self._task = task
         self._takes_batches = takes_batches
         self._results: list[bytes] = []
@@ -54,6 +54,9 @@ class ItemStream:
         """Set when there are results, or nothing more is read."""
         # Taken when an item is read, given back when its result is written; they end with the stream.
         self._slots = Slots(self._runner.stream_items)
+        self._stalled: set[int] = set()
+        self._freed_count = 0
+        """Items whose source keeps them waiting give their slot back early: their positions, and their results."""
         self._written_count = 0
 
     async def run(self, requests: AsyncIterator[Any], draining: asyncio.Event) -> None:
@@ -102,7 +105,15 @@ class ItemStream:
                 del items[:count]
         joiner.finish()
 
-    def _add(self, _position: int, result: vision_pb2.Result | bytes) -> None:
+    def _on_stall(self, position: int) -> None:
+        if position not in self._stalled:
+            self._stalled.add(position)
+            self._slots.release(bulk=self._task.bulk)
+
+    def _add(self, position: int, result: vision_pb2.Result | bytes) -> None:
+        if position in self._stalled:
+            self._stalled.remove(position)
+            self._freed_count += 1
         self._results.append(result if isinstance(result, bytes) else result.SerializeToString())
         self._changed.set()
 
@@ -118,4 +129,6 @@ class ItemStream:
                 await self._outbox.write(cut(response, vision_pb2.Result.FromString(self._results[0])))
             del self._results[:count]
             self._written_count += count
-            self._slots.release(count, bulk=self._task.bulk)
+            freed = min(count, self._freed_count)
+            self._freed_count -= freed
+            self._slots.release(count - freed, bulk=self._task.bulk)

@@ -22,6 +22,7 @@ from zoofleet._outputs.updates.identity import without_columns
 from zoofleet._serving.handlers import aborting
 from zoofleet._serving.server.listening import own_credentials
 from zoofleet._storage.calls import in_thread, progress
+from zoofleet._storage.steps import Steps
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import shown
 from zoofleet._wire.calls import typed_errors
@@ -29,6 +30,7 @@ from zoofleet._wire.channels import CHANNEL_OPTIONS, ROUND_ROBIN
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import DeferredError, ThrottledError, ZoofleetError
 from zoofleet.v1 import files_pb2, files_pb2_grpc, vision_pb2
+from zoofleet.worker.api.downloads import Downloads
 from zoofleet.worker.config import WorkerConfig
 
 _Ask = Callable[[files_pb2.CheckFileRequest], Awaitable[files_pb2.CheckFileResponse]]
@@ -106,19 +108,19 @@ class JobFiles:
         self._note_success(uri)
         return data
 
-    def read(self, uri: str, version: str, max_bytes: int) -> bytes:
-        """Return the bytes of a version of a file."""
+    def fetch(self, uri: str, version: str, max_bytes: int) -> Steps[bytes]:
+        """Return the steps that read a version of a file."""
         try:
-            data, found = self.storage.read_versioned(uri, max_bytes)
+            data, found = yield from self.storage.fetch(uri, max_bytes)
         except errors.ItemTooLargeError:
             if version:  # only this machine's copy may be too large
-                self.open(uri, version).close()
+                yield lambda: self.open(uri, version).close()
             raise
         except ZoofleetError as error:
-            self._check_error(uri, version, error)
+            yield partial(self._check_error, uri, version, error)
             raise
         if differs(found, version):
-            self._check(uri, version, FileView(found, hashlib.sha256(data).hexdigest()))
+            yield lambda: self._check(uri, version, FileView(found, hashlib.sha256(data).hexdigest()))
         self._note_success(uri)
         return data
 
@@ -204,6 +206,7 @@ class WorkerFiles(files_pb2_grpc.WorkerFilesServicer):
 
     Attributes:
         storage: what the operator allows.
+        downloads: downloads the files of items.
         of: returns the `JobFiles` of a tenant and a job's name.
     """
 
@@ -212,14 +215,16 @@ class WorkerFiles(files_pb2_grpc.WorkerFilesServicer):
         self._name = name
         self._schedulers = deque(config.schedulers)
         self._channels: dict[str, grpc.aio.Channel] = {}
-        window = config.resolved_inflight_items()
-        self.storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes, window)
+        self.downloads = Downloads(config)
+        allowed = config.uri_prefixes, config.uri_networks, config.anonymous_prefixes
+        self.storage = Storage(*allowed, config.resolved_inflight_items(), self.downloads.budget)
         self.of: Callable[[str, str], JobFiles] = lru_cache(_JOBS)(
             lambda tenant, job: JobFiles(self.storage.of(tenant), job, self._ask)
         )
 
     async def close(self) -> None:
-        """Close the channels to the schedulers."""
+        """Stop the downloads, and close the channels to the schedulers."""
+        self.downloads.close()
         for channel in list(self._channels.values()):
             await channel.close()
 

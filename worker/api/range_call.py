@@ -28,8 +28,9 @@ from zoofleet._wire.sources import task_digest
 from zoofleet._wire.status import from_status
 from zoofleet.errors import AbortedError, DeferredError, FailedPreconditionError, UnavailableError, ZoofleetError
 from zoofleet.v1 import ranges_pb2, vision_pb2
+from zoofleet.worker.api.downloads import SLOW_FETCH
 from zoofleet.worker.api.draining import unless_draining
-from zoofleet.worker.api.item_runner import SLOW_FETCH, Given, ItemRunner
+from zoofleet.worker.api.item_runner import Given, ItemRunner
 from zoofleet.worker.api.job_files import JobFiles
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
@@ -41,7 +42,7 @@ __all__ = ["RangeCall"]
 _T = TypeVar("_T")
 
 _FETCH_SECONDS: Final = 5.0
-"""Time after which a file is left to the queue, so that its range does not wait for it."""
+"""Time without progress after which a file is left to the queue, so that its range does not wait for it."""
 
 _INFLIGHT_SECONDS: Final = 1.0
 """Device time of the items in flight."""
@@ -118,6 +119,10 @@ class RangeCall:
         self._runners: list[ItemRunner] = []
         self._running: dict[int, tuple[_Batch, int, int]] = {}
         """By an item's position in the runners: its batch, its number there, and the bytes of its media."""
+        self._stalled: set[int] = set()
+        """The positions of those whose source keeps them waiting."""
+        self._is_blocked = False
+        """Whether no item can start until a step is sent."""
         self._running_bytes = self._started = 0
         self._progress = asyncio.Event()
         self._steps: asyncio.Queue[tuple[ranges_pb2.RangeStep, _Batch] | None] = asyncio.Queue(1)
@@ -187,7 +192,7 @@ class RangeCall:
                 raise (FailedPreconditionError(str(error)) if place else error) from None
             models.append(task.model)
             on_result = functools.partial(self._on_result, message.model_name, task_digest(message))
-            self._runners.append(self._new_runner(task, on_result, _FETCH_SECONDS, as_rows=True))
+            self._runners.append(self._new_runner(task, on_result, self._on_stall, _FETCH_SECONDS, as_rows=True))
             if self._request.waiting_count:
                 self._pipeline.waiting[task.model] = self._request.waiting_count
         if len(models) > 1 and not all(map(self._residency.holds, models)):
@@ -219,7 +224,10 @@ class RangeCall:
             if is_over or is_full or now > batch.start + step_seconds:
                 step = reader.step()
                 step.ranges.extend(reader.unopened(request.split_items))
+                self._is_blocked = self._steps.full()
+                self._progress.set()
                 await self._steps.put((step, batch))
+                self._is_blocked = False
                 batch, is_early = _Batch(), False
             if is_over:
                 return
@@ -237,8 +245,17 @@ class RangeCall:
         """Return how many items to start now: a whole run, or none."""
         limit = self._limit()
         run = min(self._runners[0].run_items, max(limit // 3, 1))
-        is_free = len(self._running) + run <= limit and self._running_bytes < self._request.max_inflight_bytes
-        return run if is_free else 0
+        count = len(self._running) - len(self._stalled) + run
+        # Downloads hold no slots, so up to as many again may be under way.
+        moving = min(max(runner.downloads.moving_count for runner in self._runners), limit)
+        is_free = (
+            count <= min(limit + moving, self._wanted()) and self._running_bytes < self._request.max_inflight_bytes
+        )
+        return run if is_free and not any(runner.downloads.unstarted_count > run for runner in self._runners) else 0
+
+    def _on_stall(self, key: int) -> None:
+        self._stalled.add(key)
+        self._progress.set()
 
     async def _start(self, batch: _Batch, items: Sequence[RangeItem]) -> None:
         run: list[tuple[str, Given]] = []
@@ -278,6 +295,7 @@ class RangeCall:
             _add(batch, number, result)
         if len(batch.results[number]) == len(self._runners):
             del self._running[key]
+            self._stalled.discard(key)
             self._running_bytes -= size
             batch.open_count -= 1
             self._progress.set()
@@ -287,6 +305,8 @@ class RangeCall:
         while (entry := await self._steps.get()) is not None:
             step, batch = entry
             while batch.open_count:
+                if self._is_blocked:
+                    self._abandon_stalled(batch)
                 self._progress.clear()
                 await self._progress.wait()
             step.seconds, last_end = time.monotonic() - max(batch.start, last_end), time.monotonic()
@@ -294,6 +314,12 @@ class RangeCall:
             for part in split("", data or b"\x0a\x00"):  # an empty message would have no part
                 await self._write(ranges_pb2.RunRangeResponse(part=part))
             number += 1
+
+    def _abandon_stalled(self, batch: _Batch) -> None:
+        """Leave a step's stalled downloads to the queue early, because the device would wait for them."""
+        for key in [key for key in self._stalled if self._running[key][0] is batch]:
+            for runner in self._runners:
+                runner.abandon_download(key)
 
     def _encode(self, step: ranges_pb2.RangeStep, batch: _Batch, number: int) -> bytes:
         request = self._request

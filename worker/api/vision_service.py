@@ -24,7 +24,7 @@ from zoofleet.v1 import ranges_pb2, vision_pb2
 from zoofleet.worker.api.analyze_video import VideoCall
 from zoofleet.worker.api.cut_video import VideoCutting
 from zoofleet.worker.api.draining import unless_draining
-from zoofleet.worker.api.item_runner import LARGE_FILE_ITEMS, ItemRunner
+from zoofleet.worker.api.item_runner import ItemRunner
 from zoofleet.worker.api.item_stream import ItemStream
 from zoofleet.worker.api.job_files import JobFiles, WorkerFiles
 from zoofleet.worker.api.range_call import RangeCall
@@ -66,8 +66,8 @@ class VisionService:
         self._readers = ThreadPoolExecutor(window, "read")
         self._pipeline = pipeline
         self._residency = residency
-        large_files, segments = asyncio.Semaphore(LARGE_FILE_ITEMS), Segments(config, pipeline, residency)
-        self._new_runner = functools.partial(ItemRunner, config, self._readers, large_files, pipeline, segments)
+        segments = Segments(config, pipeline, residency)
+        self._new_runner = functools.partial(ItemRunner, config, self._readers, files.downloads, pipeline, segments)
         self._cutting = VideoCutting(config, files, self._readers, pipeline.count_error)
         self._video_ranges = VideoRanges(config, pipeline, residency, segments, files, self._readers)
         self._draining = draining

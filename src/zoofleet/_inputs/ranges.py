@@ -8,7 +8,7 @@ import struct
 import zlib
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from itertools import groupby, islice
 from typing import BinaryIO, Final, NamedTuple
@@ -23,6 +23,7 @@ from zoofleet._inputs.formats.table_rows import TableFile
 from zoofleet._inputs.identities import Identities
 from zoofleet._inputs.selection import Selection
 from zoofleet._inputs.shards import Embedded, Shards
+from zoofleet._inputs.shards_ahead import ShardsAhead
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._inputs.staged import StagedItem, plain_source_field
 from zoofleet._outputs.updates.done_items import DoneItems
@@ -163,7 +164,7 @@ class RangeReader:
         max_item_bytes: the size above which an item is an error.
         opener: opens a shard, given its URI and its `Shard.version`.
         is_strict: whether errors that may be this machine's are raised, instead of becoming the results of items. If a
-            shard other than the first cannot be opened, the reader stops before it.
+            shard other than the first cannot be opened, the reader stops before it. Whole shards are read ahead.
 
     Attributes:
         is_complete: whether the range has no further items.
@@ -195,6 +196,7 @@ class RangeReader:
         self._place = RangeCursor.parse(cursor)
         """The place of the last item."""
         self._is_splitting = False
+        self._reads_ahead = is_strict
         self._split_count = 0
         self._unopened: Sequence[ranges_pb2.Shard] = ()
         self._items = self._packed() if source.items else self._whole_shards()
@@ -207,6 +209,7 @@ class RangeReader:
         if self._range.shards and self._storage.is_web(uri := self._range.shards[0].uri):
             self._storage.check(uri)
         else:
+            self._reads_ahead = False
             self.take(1, 1)
 
     def take(self, count: int, max_bytes: int) -> list[RangeItem]:
@@ -276,9 +279,12 @@ class RangeReader:
         if Identities(self._storage).of(location(witness.uri)) != (witness.name, witness.version):
             raise FailedPreconditionError(f"{shown(witness.uri)} is not allowed, is missing, or is another file here")
 
-    def _shards(self, shard: ranges_pb2.Shard, position: int, counts: Counter[str]) -> Shards:
-        """Return the reader of a shard. If strict, raise the error of opening it."""
-        file = self._opener(shard.uri, shard.version) if self._is_strict else None
+    def _shards(
+        self, shard: ranges_pb2.Shard, position: int, counts: Counter[str], file: BinaryIO | None = None
+    ) -> Shards:
+        """Return the reader of a shard, whose file may be open already. If strict, raise the error of opening it."""
+        if file is None and self._is_strict:
+            file = self._opener(shard.uri, shard.version)
 
         def opened(uri: str) -> BinaryIO:
             return file or self._opener(uri, shard.version)
@@ -287,6 +293,10 @@ class RangeReader:
 
     def _whole_shards(self) -> Generator[RangeItem]:
         self._check_witness()
+        with closing(ShardsAhead(self._storage, self._opener, self._range.shards)) as ahead:
+            yield from self._shard_items(ahead)
+
+    def _shard_items(self, ahead: ShardsAhead) -> Generator[RangeItem]:
         resumed, shards = self._place, self._range.shards
         first = resumed.index if resumed else 0
         for number, shard in enumerate(islice(shards, first, None), first):
@@ -294,7 +304,8 @@ class RangeReader:
                 self._unopened = shards[number:]
                 return
             try:
-                reader = self._shards(shard, resumed.position if resumed else 0, self._skipped)
+                file = ahead.open(number, is_last=self.stops_after_shard) if self._reads_ahead else None
+                reader = self._shards(shard, resumed.position if resumed else 0, self._skipped, file)
             except ZoofleetError:
                 if number == first:
                     raise
@@ -377,6 +388,9 @@ class RangeReader:
         message = item.message()
         if message.HasField("source"):
             return item
+        is_plain = len(message.ListFields()) == len(message.media) == 1 and len(item.stored) <= self._max_item_bytes
+        if is_plain and (uri := message.media[0].uri):
+            return RangeItem(item.item_id, item.stored + selection.source_field(item.item_id, uri), *item[2:])
         selection.keeps(ManifestItem(item.item_id, message, uris=[media.uri for media in message.media]))
         staged = StagedItem.of(item.item_id, message, self._max_item_bytes)
         return item._replace(stored=staged.data, status=staged.status)

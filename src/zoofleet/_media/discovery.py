@@ -37,6 +37,9 @@ _SYSTEM_FOLDERS: Final = (
 )
 """Folders of thumbnails, deleted files and snapshots, which their systems hide from users."""
 
+_DOTTED_NAME: Final = re.compile(r"/\.(?!\.?/)")
+"""A name that begins with a dot, other than the segments `.` and `..`, which keys in buckets may have."""
+
 _SYSTEM_FOLDER: Final = re.compile(
     "/(?:{})/".format("|".join(re.escape(form) for name in _SYSTEM_FOLDERS for form in (name, quote(name))))
 )
@@ -120,7 +123,8 @@ def suffix_of(path: str) -> str:
 
 def is_hidden(path: str) -> bool:
     """Return whether a path or percent-encoded URI, from the `/` after a search's root on, is a hidden file."""
-    return "/." in path or (path.count("/") > 1 and _SYSTEM_FOLDER.search(path) is not None)
+    is_dotted = "/." in path and _DOTTED_NAME.search(path) is not None
+    return is_dotted or (path.count("/") > 1 and _SYSTEM_FOLDER.search(path) is not None)
 
 
 def kind_of(path: str, head: Callable[[str], bytes] | None = None) -> FileKind | None:

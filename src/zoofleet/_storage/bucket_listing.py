@@ -5,20 +5,25 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any, Final, TypeAlias
+from xml.etree import ElementTree as ET
 
 from fsspec.asyn import sync
 
 from zoofleet._storage.calls import progress
 from zoofleet._storage.uris import Listed, filters
 
-__all__ = ["list_objects"]
+__all__ = ["list_objects", "parse_s3_pages"]
 
 _Pages: TypeAlias = Iterator[list[Listed]]
 """Keys in the order of their code points. A page may be empty."""
 
 _LAST_CHARACTER: Final = "\U0010ffff"
 _MAX_KEY_BYTES: Final = 1024
+
+_is_listing: Final = ContextVar("is_listing", default=False)
+"""Whether the current request to S3 is this module's."""
 
 
 def list_objects(files: Any, folder: str, pattern: str, after: str, *, hidden: bool) -> Iterator[Listed]:
@@ -67,6 +72,26 @@ def list_objects(files: Any, folder: str, pattern: str, after: str, *, hidden: b
         raise FileNotFoundError(folder)  # buckets have no empty folders
 
 
+def parse_s3_pages(files: Any) -> None:
+    """Make an s3fs file system parse only the keys and ETags of listed objects, which is much faster."""
+    files.s3.meta.events.register("before-parse.s3.ListObjectsV2", _parse_s3_page)
+
+
+def _parse_s3_page(response_dict: dict[str, Any], customized_response_dict: dict[str, Any], **_: object) -> None:
+    if not _is_listing.get() or response_dict["status_code"] != 200:  # s3fs needs all fields
+        return
+    with suppress(ET.ParseError):  # botocore reports it
+        page = ET.fromstring(response_dict["body"])  # noqa: S314 - botocore uses the same parser
+        space = page.tag[: page.tag.find("}") + 1]
+        if objects := page.findall(f"{space}Contents"):
+            key, tag = f"{space}Key", f"{space}ETag"
+            customized_response_dict["Contents"] = [
+                {"Key": each.findtext(key), "ETag": each.findtext(tag)} for each in objects
+            ]
+            page[:] = [each for each in page if each.tag != objects[0].tag]
+            response_dict["body"] = ET.tostring(page)
+
+
 def _excluded_folder(path: str, is_entered: Callable[[str], object], *, hidden: bool) -> str:
     """Return the outermost folder of a path that is hidden or cannot hold a match; empty if there is none."""
     folder = ""
@@ -80,13 +105,17 @@ def _excluded_folder(path: str, is_entered: Callable[[str], object], *, hidden: 
 def _s3_pages(files: Any, bucket: str, prefix: str, start: str) -> _Pages:
     position = {"StartAfter": start} if start else {}
     while True:
-        page = files.call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix, **position)
+        token = _is_listing.set(True)
+        try:
+            page = files.call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix, **position)
+        finally:
+            _is_listing.reset(token)
         keys = sorted(Listed(each["Key"], each.get("ETag")) for each in page.get("Contents", ()))
         yield keys
         if not page.get("IsTruncated"):
             return
-        if token := page.get("NextContinuationToken"):
-            position = {"ContinuationToken": token}
+        if continuation := page.get("NextContinuationToken"):
+            position = {"ContinuationToken": continuation}
         elif keys:
             position = {"StartAfter": str(keys[-1])}
         else:

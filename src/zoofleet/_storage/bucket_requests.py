@@ -41,12 +41,19 @@ class Block:
         return cls(data[start:], len(data), version, encoding)  # the server has ignored the range
 
 
+def s3_object(files: Any, uri: str) -> tuple[str, str, str]:
+    """Return the bucket and key of an S3 URI, and the version that it pins with `?versionId=`, or ""."""
+    bucket, key, _ = files.split_path(uri)  # the ARN of an access point has a slash
+    return bucket, key, uri.partition("?versionId=")[2]
+
+
 def get_block(files: Any, path: ObjectPath, start: int, count: int) -> Block:
     """Return `count` bytes of an object, or fewer at its end, with one request."""
     wanted = f"bytes={start}-{start + count - 1}"
     if path.scheme == "s3":
-        bucket, key, _ = files.split_path(path.uri)  # the ARN of an access point has a slash
-        response = files.call_s3("get_object", Bucket=bucket, Key=key, Range=wanted)
+        bucket, key, version = s3_object(files, path.uri)
+        pinned = {"VersionId": version} if version else {}
+        response = files.call_s3("get_object", Bucket=bucket, Key=key, Range=wanted, **pinned)
         data = sync(files.loop, _read_body, response["Body"])
         return Block.of(data, response["ResponseMetadata"]["HTTPHeaders"], start)
     if path.scheme == "gs":
@@ -84,6 +91,11 @@ def delete(files: Any, path: ObjectPath) -> None:
         sync(files.loop, _blob(files, path).delete_blob)
     else:
         files.rm_file(path.uri)
+
+
+async def close(files: Any) -> None:
+    """Close the connections of an S3 or GCS file system."""
+    await (files.session if "gs" in files.protocol else files.s3).close()
 
 
 async def _read_body(body: Any) -> Any:

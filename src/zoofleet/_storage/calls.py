@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 
 from zoofleet.errors import CancelledError
 
-__all__ = ["Call", "in_thread", "progress", "sleep"]
+__all__ = ["Call", "in_thread", "progress", "raise_if_stopped", "sleep"]
 
 _T = TypeVar("_T")
 
@@ -81,6 +81,12 @@ def progress() -> None:
         if call._stopped.is_set():
             raise CancelledError("the read was cancelled")
         call._progress_time = time.monotonic()
+
+
+def raise_if_stopped() -> None:
+    """Raise CancelledError if the current call was stopped, without reporting progress."""
+    if (call := _current.get()) is not None and call._stopped.is_set():
+        raise CancelledError("the read was cancelled")
 
 
 def sleep(seconds: float) -> None:

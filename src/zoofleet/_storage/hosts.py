@@ -10,7 +10,7 @@ from urllib.parse import SplitResult, quote, unquote
 
 from zoofleet._storage.uris import split
 
-__all__ = ["Hosts", "is_public", "quoted"]
+__all__ = ["Hosts", "is_public", "normalized", "quoted"]
 
 _IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 _NAT64 = ipaddress.IPv6Network("64:ff9b::/96")
@@ -97,6 +97,19 @@ def is_public(address: _IpAddress) -> bool:
     return address.is_global and not address.is_multicast and not address.is_reserved
 
 
+def normalized(parts: SplitResult) -> SplitResult:
+    """Return a URL without the segments `.` and `..` in its path, as browsers resolve them."""
+    if "/." not in parts.path:
+        return parts
+    kept: list[str] = []
+    for segment in (segments := parts.path.split("/")[1:]):
+        if segment == "..":
+            del kept[-1:]
+        elif segment != ".":
+            kept.append(segment)
+    return parts._replace(path="/".join(["", *kept, *[""] * (segments[-1] in (".", ".."))]))
+
+
 def quoted(text: str) -> str:
     """Return a part of a URI with spaces and letters beyond ASCII encoded, and all else as it is."""
     return quote(text, safe="%/:=&?~#+!$,;'@()*[]|^`{}<>\"\\", errors="surrogateescape")
@@ -106,4 +119,6 @@ def _climbs(path: str) -> bool:
     """Say whether some server might take a path for one with `.` or `..` in it."""
     while (decoded := unquote(path)) != path:
         path = decoded
+    if "/." not in path and "\\" not in path:
+        return False
     return any(segment.partition(";")[0] in (".", "..") for segment in path.replace("\\", "/").split("/"))

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import base64
 import math
 import re
 import urllib.request
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from typing import Any, Final
-from urllib.parse import unquote
+from urllib.parse import SplitResult, unquote
 
-import urllib3
-
-from zoofleet._storage.connections import PORTS, Connections, Origin
-from zoofleet._storage.hosts import Hosts, quoted
+from zoofleet._storage.blocking import Blocking
+from zoofleet._storage.connections import PORTS, Connections, Origin, headers_option
+from zoofleet._storage.hosts import Hosts
+from zoofleet._storage.steps import Response, Sink, Steps
 from zoofleet._storage.uris import denied, split
+from zoofleet._storage.web_files import target_of
 from zoofleet.errors import InvalidMediaError, UnavailableError
 
 __all__ = ["WebCameras", "split_jpegs"]
 
-_BLOCK_BYTES: Final = 256 * 1024
 _UNAUTHORIZED: Final = 401
 
 _PART: Final = b"--frame\r\nContent-Type: image/jpeg\r\nContent-Length: %d\r\n\r\n%b\r\n"
@@ -34,10 +37,14 @@ class WebCameras:
     Args:
         prefixes: what URIs may begin with; those of other schemes do not matter.
         networks: networks of private addresses in which cameras may be.
-        connections: the connection pool.
+        connections: sends the requests.
+        blocking: runs them.
     """
 
-    def __init__(self, prefixes: Sequence[str], networks: Sequence[str], connections: Connections) -> None:
+    def __init__(
+        self, prefixes: Sequence[str], networks: Sequence[str], connections: Connections, blocking: Blocking
+    ) -> None:
+        self._blocking = blocking
         self._hosts = Hosts(prefixes, networks, PORTS)
         self._connections = connections
 
@@ -54,20 +61,58 @@ class WebCameras:
             UnavailableError: the camera reports a fault.
         """
         self.check(uri)
-        parts = split(uri)
-        origin = Origin.of(parts, self._hosts.addresses)
-        target = quoted(f"{parts.path or '/'}{'?' if parts.query else ''}{parts.query}")
-        headers: dict[str, str] = {}
-        while True:
-            with self._connections.get(origin, target, headers, math.inf) as response:
-                if response.status != _UNAUTHORIZED or headers or parts.username is None:
-                    _check_response(response)
-                    for jpeg in _frames(response):
-                        consume(_PART % (len(jpeg), jpeg))
-                    return
-                challenges = response.headers.getlist("WWW-Authenticate")
-            login = unquote(parts.username), unquote(parts.password or "")
-            headers = {"Authorization": _authorization(challenges, f"http://camera{target}", *login)}
+        stream = _Stream()
+        with closing(self._blocking.advance(self._request(split(uri), stream))) as advancing:
+            for jpeg in stream.frames(advancing):
+                consume(_PART % (len(jpeg), jpeg))
+
+    def _request(self, parts: SplitResult, stream: _Stream) -> Steps[None]:
+        origin, target = Origin.of(parts, self._hosts.addresses), target_of(parts)
+
+        def unless_challenge(response: Response) -> Sink | None:
+            return None if response.status == _UNAUTHORIZED and parts.username is not None else stream.accept(response)
+
+        response = yield from self._connections.request(origin, target, unless_challenge, math.inf)
+        if response.status == _UNAUTHORIZED:
+            login = unquote(parts.username or ""), unquote(parts.password or "")
+            answer = _authorization(response.values("www-authenticate"), f"http://camera{target}", *login)
+            options = (headers_option(f"Authorization: {answer}"),)
+            yield from self._connections.request(origin, target, stream.accept, math.inf, options)
+
+
+class _Stream:
+    """The body of a camera's response."""
+
+    def __init__(self) -> None:
+        self._received: deque[bytes] = deque()
+        self._is_multipart = False
+
+    def accept(self, response: Response) -> Sink:
+        _check_response(response)
+        self._is_multipart = response.header("content-type").lower().startswith("multipart/")
+        return self._receive
+
+    def frames(self, advancing: Iterable[None]) -> Iterator[bytes]:
+        """Yield the JPEGs, unless the response is a snapshot that has no Content-Length to say so."""
+        jpegs = split_jpegs(self._blocks(advancing))
+        if (first := next(jpegs, None)) is None:
+            return
+        # Without multipart, the first frame is outdated once the second has shown that it is a stream.
+        if not self._is_multipart and (first := next(jpegs, None)) is None:
+            raise InvalidMediaError(
+                "the source sends one snapshot, not a live stream of JPEGs; use the camera's RTSP or Motion JPEG URL"
+            )
+        yield first
+        yield from jpegs
+
+    def _receive(self, data: bytes) -> int:
+        self._received.append(data)
+        return len(data)
+
+    def _blocks(self, advancing: Iterable[None]) -> Iterator[bytes]:
+        for _ in advancing:
+            while self._received:
+                yield self._received.popleft()
 
 
 def split_jpegs(blocks: Iterable[bytes]) -> Iterator[bytes]:
@@ -101,29 +146,15 @@ def split_jpegs(blocks: Iterable[bytes]) -> Iterator[bytes]:
             raise InvalidMediaError(f"the source sent {_MAX_FRAME_BYTES} bytes without a JPEG; accepted: Motion JPEG")
 
 
-def _frames(response: urllib3.HTTPResponse) -> Iterator[bytes]:
-    """Yield the JPEGs of a response, unless it is a snapshot that has no Content-Length to say so."""
-    jpegs = split_jpegs(iter(lambda: response.read1(_BLOCK_BYTES), b""))
-    if not response.headers.get("Content-Type", "").lower().startswith("multipart/"):
-        first, second = next(jpegs, None), next(jpegs, None)
-        if first is not None and second is None:
-            raise InvalidMediaError(
-                "the source sends one snapshot, not a live stream of JPEGs; use the camera's RTSP or Motion JPEG URL"
-            )
-        if second is not None:
-            yield second  # the first one is outdated by now
-    yield from jpegs
-
-
-def _check_response(response: urllib3.HTTPResponse) -> None:
+def _check_response(response: Response) -> None:
     if response.status >= 500:
         raise UnavailableError(f"the source is unavailable: HTTP status {response.status}")
     if response.status >= 300:
         hint = {401: "wrong or missing login", 404: "no such path"}.get(response.status, "")
         hint = "camera redirects are not followed" if response.status < 400 else hint
         raise InvalidMediaError(f"the source refused the request: HTTP status {response.status}{hint and ', '}{hint}")
-    kind = response.headers.get("Content-Type", "").partition(";")[0].strip().lower()
-    is_other = response.length_remaining is not None or kind.startswith(("text/", "audio/", "video/"))
+    kind = response.header("content-type").partition(";")[0].strip().lower()
+    is_other = response.length is not None or kind.startswith(("text/", "audio/", "video/"))
     if is_other and not kind.startswith(("multipart/", "video/x-motion-jpeg")):
         # Reconnecting to a file would analyze it, and count its objects, again and again.
         raise InvalidMediaError(
@@ -147,4 +178,4 @@ def _authorization(challenges: Sequence[str], url: str, user: str, password: str
             continue
     if offers and not any(each.lower().startswith("basic") for each in challenges):
         raise InvalidMediaError("the source requires an unsupported Digest algorithm; set the camera to MD5")
-    return urllib3.make_headers(basic_auth=f"{user}:{password}", basic_auth_encoding="utf-8")["authorization"]
+    return f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}"

@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import io
 import os
+import re
 import tempfile
 import threading
 import time
+import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
+from typing import Any, BinaryIO, Final, cast
 
 import fsspec
 import fsspec.config
 
 from zoofleet._storage import bucket_requests
-from zoofleet._storage.bucket_listing import list_objects
+from zoofleet._storage.bucket_listing import list_objects, parse_s3_pages
 from zoofleet._storage.bucket_requests import Block
 from zoofleet._storage.bucket_uris import ObjectPath
+from zoofleet._storage.byte_budget import ByteBudget
 from zoofleet._storage.object_reader import FIRST_BYTES, ObjectReader, decode, is_encoded
+from zoofleet._storage.s3_reads import S3Reads
 from zoofleet._storage.schemes import BUCKETS, bucket_options
+from zoofleet._storage.steps import Steps
 from zoofleet._storage.uris import (
     ITEM_LIMIT,
     Listed,
@@ -42,16 +48,15 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 
-if TYPE_CHECKING:
-    from zoofleet._storage.s3_reads import S3Reads
-
 __all__ = ["ObjectFiles"]
 
 _DECODED_BYTES: Final = 16 * 1024**3
 """Maximum size of an open object with a Content-Encoding, which is decoded to a temporary file."""
 
 _RENEW_SECONDS: Final = 5.0
-"""Minimum age at which a refused client is replaced, so that it reads its credential files again."""
+_WORKING_RENEW_SECONDS: Final = 300.0
+"""Age at which a refused client is replaced, so that it reads its credential files again: if it has had no success for
+that long, and if it still works for other objects."""
 
 _EXPIRED: Final = (
     "ExpiredToken",
@@ -64,17 +69,27 @@ _EXPIRED: Final = (
 
 _AZURE_SECRETS: Final = ("AZURE_STORAGE_CONNECTION_STRING", "AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_SAS_TOKEN")
 
+_has_dot_segment: Final = re.compile(r"[/\\]\.\.?([/\\]|$|\?versionId=)").search
+
 _making: Final = threading.Lock()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class _Client:
-    """An fsspec file system and, for S3, a faster way to read whole objects."""
+    """An fsspec file system and, for S3, a faster way to read whole objects. Times are `time.monotonic()`."""
 
     files: Any
     direct: S3Reads | None = None
     created: float = field(default_factory=time.monotonic)
-    refused: threading.Event = field(default_factory=threading.Event)
+    succeeded: float = 0.0
+    was_refused: bool = False
+
+    @property
+    def is_outdated(self) -> bool:
+        if not self.was_refused:
+            return False
+        renewal = min(max(self.created, self.succeeded) + _RENEW_SECONDS, self.created + _WORKING_RENEW_SECONDS)
+        return time.monotonic() > renewal
 
 
 class ObjectFiles:
@@ -84,31 +99,39 @@ class ObjectFiles:
         prefixes: what URIs may begin with; those of other schemes do not matter.
         anonymous: prefixes of public objects, which are accessed without credentials.
         connections: the size of the connection pool for S3.
+        budget: the memory for blocks that open objects read ahead; None to read none.
     """
 
-    def __init__(self, prefixes: Sequence[str], anonymous: Sequence[str], connections: int) -> None:
+    def __init__(
+        self, prefixes: Sequence[str], anonymous: Sequence[str], connections: int, budget: ByteBudget | None
+    ) -> None:
+        self._budget = budget
         self._anonymous = [ObjectPath.of(prefix) for prefix in anonymous]
         self._connections = connections
         self._prefixes = [ObjectPath.of(prefix) for prefix in prefixes if split(prefix).scheme in BUCKETS]
 
     def check(self, uri: str) -> None:
         """Raise PermissionDeniedError where no prefix allows the URI. It asks no server."""
-        path, segments = ObjectPath.of(uri), uri.replace("\\", "/").split("/")
-        if "@" in path.bucket or not split(uri).netloc or "." in segments or ".." in segments:
-            raise denied(uri)
-        if not any(map(path.is_under, self._prefixes)):
-            raise denied(uri)
+        self._checked(uri)
 
-    def read(self, uri: str, max_bytes: int) -> tuple[bytes, str]:
+    def read(self, uri: str, max_bytes: int) -> Steps[tuple[bytes, str]]:
         """Return the bytes and the version of an object."""
-        with self._access(uri) as (client, path):
-            get = functools.partial(_get, client.files, path, 0, max_bytes + 1)
-            block = get() if client.direct is None else client.direct.read(path.uri, max_bytes, get)
+        path = self._checked(uri)
+        key = self._key_of(path)
+        if (client := _shared().get(key)) is None or client.is_outdated:
+            client = yield functools.partial(_client, *key)
+        get = functools.partial(_get, client.files, path, 0, max_bytes + 1)
+        try:
+            block = (yield get) if client.direct is None else (yield from client.direct.read(path.uri, max_bytes, get))
+        except Exception as error:  # noqa: BLE001 - as in `_access`, which is too slow for each image
+            raise _noted(client, path, uri, error) from None
+        client.succeeded = time.monotonic()
         if block.size > max_bytes:
             raise too_large(uri, max_bytes)
         if not is_encoded(uri, block):
             return block.data, block.version
-        decode(uri, io.BytesIO(block.data), content := io.BytesIO(), max_bytes, ITEM_LIMIT)
+        content = io.BytesIO()
+        yield functools.partial(decode, uri, io.BytesIO(block.data), content, max_bytes, ITEM_LIMIT)
         return content.getvalue(), block.version
 
     def open(self, uri: str) -> tuple[BinaryIO, str]:
@@ -125,7 +148,7 @@ class ObjectFiles:
             raise
         if not first.size:  # a folder's marker would read as an empty file
             self._require_no_folder(uri)
-        stored = cast(BinaryIO, ObjectReader(uri, first, get))
+        stored = cast(BinaryIO, ObjectReader(uri, first, get, self._budget))
         if not is_encoded(uri, first):
             return stored, first.version
         with ExitStack() as on_error:
@@ -175,20 +198,41 @@ class ObjectFiles:
     @contextmanager
     def _access(self, uri: str) -> Iterator[tuple[_Client, ObjectPath]]:
         """Check a URI and yield its client. Refusals, and errors that are no OSError, are translated."""
-        self.check(uri)
-        path = ObjectPath.of(uri)
-        client = _client(path.scheme, any(map(path.is_under, self._anonymous)), self._connections, path.account)
+        path = self._checked(uri)
+        client = _client(*self._key_of(path))
         try:
             yield client, path
-        except ZoofleetError:
-            raise
         except Exception as error:
-            if (translated := _translated(uri, error)) is None:
+            if (noted := _noted(client, path, uri, error)) is error:
                 raise
-            # Azure's keys are in the environment, and its tokens renew themselves.
-            if isinstance(translated, CredentialsError | PermissionDeniedError) and path.scheme != "az":
-                client.refused.set()
-            raise translated from None
+            raise noted from None
+        client.succeeded = time.monotonic()
+
+    def _checked(self, uri: str) -> ObjectPath:
+        path = ObjectPath.of(uri)
+        if not uri.isprintable():
+            split(uri)
+        if "@" in path.bucket or not path.bucket or not any(map(path.is_under, self._prefixes)):
+            raise denied(uri)
+        if _has_dot_segment(uri):
+            raise PermissionDeniedError(
+                f"{shown(uri)} has '.' or '..' as a segment of its key, which could lead outside the allowed prefixes; "
+                "copy the object to a key without it"
+            )
+        return path
+
+    def _key_of(self, path: ObjectPath) -> tuple[str, bool, int, str]:
+        return path.scheme, any(map(path.is_under, self._anonymous)), self._connections, path.account
+
+
+def _noted(client: _Client, path: ObjectPath, uri: str, error: Exception) -> Exception:
+    """Return the error to raise, and note if the client was refused."""
+    if isinstance(error, ZoofleetError) or (translated := _translated(uri, error)) is None:
+        return error
+    # Azure's keys are in the environment, and its tokens renew themselves.
+    if isinstance(translated, CredentialsError | PermissionDeniedError) and path.scheme != "az":
+        client.was_refused = True
+    return translated
 
 
 def _get(files: Any, path: ObjectPath, start: int, count: int) -> Block:
@@ -252,12 +296,12 @@ def _connect(scheme: str, anonymous: bool, connections: int, account: str) -> _C
         options |= {"account_name": account, "connection_string": None}
     # fsspec by itself makes one for each thread, with connections of its own.
     files = fsspec.filesystem(scheme, use_listings_cache=False, skip_instance_cache=True, **options)
+    if scheme == "s3":
+        parse_s3_pages(files)
     # Direct reads would ignore other fsspec settings, such as keys or a proxy.
     if scheme != "s3" or configured.keys() - {"anon", "endpoint_url"}:
         return _Client(files)
-    from zoofleet._storage.s3_reads import S3Reads  # imports botocore, which is optional
-
-    return _Client(files, S3Reads(files, connections))
+    return _Client(files, S3Reads(files))
 
 
 @functools.cache
@@ -270,7 +314,9 @@ def _client(scheme: str, anonymous: bool, connections: int, account: str = "") -
     key = scheme, anonymous, connections, account
     with _making:
         client = _shared().get(key)
-        if client is None or (client.refused.is_set() and time.monotonic() > client.created + _RENEW_SECONDS):
+        if client is None or client.is_outdated:
+            if client is not None:  # other threads may still use it
+                weakref.finalize(client, _close, client.files).atexit = False
             try:
                 client = _shared()[key] = _connect(*key)
             except ImportError:
@@ -284,3 +330,7 @@ def _client(scheme: str, anonymous: bool, connections: int, account: str = "") -
                     f"{scheme}:// is not configured: {redacted(str(error))[:200]}; {advice}see docs/clouds.md"
                 ) from None
         return client
+
+
+def _close(files: Any) -> None:
+    asyncio.run_coroutine_threadsafe(bucket_requests.close(files), files.loop)

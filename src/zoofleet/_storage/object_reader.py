@@ -1,4 +1,4 @@
-"""Reads one version of an object in blocks, and undoes its Content-Encoding."""
+"""Reads one version of an object in blocks, some of them ahead, and undoes its Content-Encoding."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import gzip
 import io
 import zlib
 from collections.abc import Callable
+from concurrent import futures
+from functools import partial
 from typing import IO, Final
 
 from zoofleet._storage.bucket_requests import Block
-from zoofleet._storage.calls import progress
+from zoofleet._storage.byte_budget import ByteBudget
+from zoofleet._storage.calls import Call, progress, raise_if_stopped
 from zoofleet._storage.uris import shown, too_large
 from zoofleet.errors import CredentialsError, InvalidArgumentError, PermissionDeniedError, UnavailableError
 
@@ -17,6 +20,28 @@ FIRST_BYTES: Final = 64 * 1024
 """What opening an object reads. Many callers want only its size or its header."""
 
 _BLOCK_BYTES: Final = 8 * 1024 * 1024
+_FOOTER_BYTES: Final = 256 * 1024
+
+_AHEAD_BLOCKS: Final = 8
+"""Maximum blocks that are requested after the current one. The number doubles while reading is sequential."""
+
+_KEPT_BLOCKS: Final = 2
+"""Used blocks that are kept, because readers of Parquet step back to the start of a row group."""
+
+_BUDGET_SHARE: Final = 0.5
+"""Reading ahead leaves the rest of the budget to the downloads of items."""
+
+
+class _Span:
+    """A block that has been requested, and whose bytes count against the budget."""
+
+    __slots__ = ("block", "end", "is_used", "start")
+
+    def __init__(self, start: int, end: int, block: futures.Future[Block]) -> None:
+        self.start = start
+        self.end = end
+        self.block = block
+        self.is_used = False
 
 
 class ObjectReader(io.RawIOBase):
@@ -25,14 +50,33 @@ class ObjectReader(io.RawIOBase):
     Args:
         uri: its URI, for errors.
         first: its first bytes.
-        get: returns a block, given its offset and size.
+        get: returns a block, given its offset and size. Several threads may call it at once.
+        budget: the memory for blocks other than the current one; None to hold none.
     """
 
-    def __init__(self, uri: str, first: Block, get: Callable[[int, int], Block]) -> None:
+    def __init__(self, uri: str, first: Block, get: Callable[[int, int], Block], budget: ByteBudget | None) -> None:
         self._uri = uri
         self._get = get
-        self._block = first
+        self._budget = budget
+        self._first = self._block = first
         self._start = self._position = 0
+        self._spans: list[_Span] = []
+        """In the order of their last request or use."""
+        self._footer: _Span | None = None
+        self._window = 0
+
+    def read_ahead(self, *, has_footer: bool) -> None:
+        """Request the first blocks now, because all of the object will be read. Also its end, if that comes first."""
+        size = self._first.size
+        self._window = _AHEAD_BLOCKS
+        if has_footer and size > len(self._first.data) + _FOOTER_BYTES:
+            self._footer = self._request(size - _FOOTER_BYTES, size)
+        self._request_after(len(self._first.data))
+
+    def close(self) -> None:
+        for span in list(self._spans):
+            self._drop(span)
+        super().close()
 
     def readable(self) -> bool:
         return True
@@ -57,13 +101,73 @@ class ObjectReader(io.RawIOBase):
         return len(data)
 
     def _fetch(self) -> None:
+        """Make the block at the position the current one."""
+        position = self._position
+        if position < len(self._first.data):
+            self._block, self._start = self._first, 0
+            return
+        if self._start and position == self._start + len(self._block.data):
+            self._window = min(max(2 * self._window, 1), _AHEAD_BLOCKS)
+        if (span := self._span_at(position)) is None:
+            end = self._end_of(position)
+            self._request_after(end)
+            self._block, self._start = self._checked(position, end), position
+            return
+        if span is not self._footer:
+            self._use(span)
+        while not futures.wait([span.block], 0.25).done:
+            raise_if_stopped()
         try:
-            block = self._get(self._position, _BLOCK_BYTES)
+            self._block, self._start = span.block.result(), span.start
+        except Exception:
+            self._drop(span)  # a retry requests it again
+            raise
+
+    def _use(self, span: _Span) -> None:
+        span.is_used = True
+        self._spans.remove(span)
+        self._spans.append(span)
+        used = [each for each in self._spans if each.is_used]
+        unused = [each for each in self._spans if not each.is_used and each is not self._footer]
+        for each in used[:-_KEPT_BLOCKS] + unused[: -2 * _AHEAD_BLOCKS]:
+            self._drop(each)
+        self._request_after(span.end)
+
+    def _request_after(self, start: int) -> None:
+        for _ in range(self._window):
+            if start >= self._first.size:
+                return
+            if (span := self._span_at(start) or self._request(start, self._end_of(start))) is None:
+                return
+            start = span.end
+
+    def _request(self, start: int, end: int) -> _Span | None:
+        if self._budget is None or not self._budget.take(end - start, _BUDGET_SHARE):
+            return None
+        self._spans.append(span := _Span(start, end, Call().start(partial(self._checked, start, end))))
+        return span
+
+    def _drop(self, span: _Span) -> None:
+        self._spans.remove(span)
+        if (budget := self._budget) is not None:
+            size = span.end - span.start
+            span.block.add_done_callback(lambda _: budget.add(-size))
+
+    def _span_at(self, position: int) -> _Span | None:
+        return next((each for each in self._spans if each.start <= position < each.end), None)
+
+    def _end_of(self, start: int) -> int:
+        """Return the end of a new block, which overlaps no other."""
+        return min(start + _BLOCK_BYTES, self._first.size, *(each.start for each in self._spans if each.start > start))
+
+    def _checked(self, start: int, end: int) -> Block:
+        try:
+            block = self._get(start, end - start)
         except PermissionDeniedError as error:  # it was readable a moment ago
             raise CredentialsError(str(error)) from None
-        if (block.version, block.size) != (self._block.version, self._block.size) or not block.data:
+        if (block.version, block.size) != (self._first.version, self._first.size) or len(block.data) < end - start:
             raise UnavailableError(f"{shown(self._uri)} was replaced while it was being read")
-        self._block, self._start = block, self._position
+        return block
 
 
 def is_encoded(uri: str, first: Block) -> bool:

@@ -1,4 +1,4 @@
-"""Reads S3 objects with plain signed GET requests, which take a fraction of the CPU time of a botocore call.
+"""Reads S3 objects with plain GET requests that libcurl signs, which take a fraction of botocore's CPU time.
 
 botocore still finds the endpoint, the region and the credentials: the first read from a bucket goes through s3fs, and
 later reads follow the route of its request. Any response but the object or a 404 is left to s3fs again.
@@ -14,17 +14,17 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from http.client import HTTPException
+from functools import partial
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
-from botocore.auth import S3SigV4Auth  # type: ignore[import-untyped]
-from botocore.awsrequest import AWSRequest  # type: ignore[import-untyped]
+import pycurl
 from fsspec.asyn import sync
-from urllib3.exceptions import HTTPError
 
-from zoofleet._storage.bucket_requests import Block
-from zoofleet._storage.connections import READ_SECONDS, Connections, Origin, receive
+from zoofleet._storage.bodies import Body
+from zoofleet._storage.bucket_requests import Block, s3_object
+from zoofleet._storage.connections import READ_SECONDS, Connections, Origin
+from zoofleet._storage.steps import Options, Response, Sink, Steps
 from zoofleet._storage.uris import ITEM_LIMIT
 from zoofleet.errors import FailedPreconditionError
 
@@ -44,11 +44,11 @@ _sent: Final[ContextVar[list[Any] | None]] = ContextVar("s3_requests", default=N
 
 @dataclass(frozen=True, slots=True)
 class _Route:
-    """A bucket's server, the path before its keys, and the signing region, which is empty for unsigned requests."""
+    """A bucket's server, the path before its keys, and the signing option, which is empty for unsigned requests."""
 
     origin: Origin
     path: str
-    region: str
+    signing: Options
 
 
 class S3Reads:
@@ -56,65 +56,74 @@ class S3Reads:
 
     Args:
         files: the s3fs file system.
-        connections: the size of the connection pool.
     """
 
-    def __init__(self, files: Any, connections: int) -> None:
+    def __init__(self, files: Any) -> None:
         self._files = files
         files.s3.meta.events.register("before-send.s3.GetObject", _note_request)
         ca_file = files.session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
-        self._connections = Connections(connections, ca_file)
+        self._connections = Connections(ca_file)
         self._routes: dict[str, _Route] = {}
         self._lock = threading.Lock()
-        self._credentials: Any = None
+        self._credentials: Options = ()
         self._credentials_expire = 0.0
 
-    def read(self, uri: str, max_bytes: int, through_s3fs: Callable[[], Block]) -> Block:
-        """Return a whole object, by calling `through_s3fs` if a plain request does not get them."""
-        bucket, key, _ = self._files.split_path(uri)
-        name = quote(key, safe="/~")
+    def read(self, uri: str, max_bytes: int, through_s3fs: Callable[[], Block]) -> Steps[Block]:
+        """Return a whole object, by calling `through_s3fs` if a plain request does not get it."""
+        bucket, key, version = s3_object(self._files, uri)
+        target = quote(key, safe="/~") + (f"?versionId={quote(version, safe='~')}" if version else "")
         route = self._routes.get(bucket)
-        if route is not None and name and (data := self._get(route, name, uri, max_bytes)) is not None:
-            return data
+        block = None if route is None or not key else (yield from self._get(route, target, uri, max_bytes))
+        return block or (yield partial(self._learn_route, bucket, target, through_s3fs))
+
+    def _learn_route(self, bucket: str, target: str, through_s3fs: Callable[[], Block]) -> Block:
         sent: list[Any] = []
         token = _sent.set(sent)
         try:
-            data = through_s3fs()
+            block = through_s3fs()
         finally:
             _sent.reset(token)
         if len(self._routes) >= _BUCKETS:
             self._routes.clear()
-        if sent and (route := _route_of(sent[-1], name)) is not None:
+        if sent and (route := _route_of(sent[-1], target)) is not None:
             self._routes[bucket] = route
-        return data
+        return block
 
-    def _get(self, route: _Route, name: str, uri: str, max_bytes: int) -> Block | None:
-        origin, target, headers = route.origin, route.path + name, {}
-        if route.region:
-            request = AWSRequest("GET", f"{origin.scheme}://{origin.authority}{target}")
-            S3SigV4Auth(self._current_credentials(), "s3", route.region).add_auth(request)
-            headers = dict(request.headers.items())
+    def _get(self, route: _Route, target: str, uri: str, max_bytes: int) -> Steps[Block | None]:
+        if route.signing and time.monotonic() >= self._credentials_expire:
+            yield self._renew_credentials
+        content = io.BytesIO()
+
+        def accept(response: Response) -> Sink | None:
+            return Body(uri, content.write, max_bytes, ITEM_LIMIT).stored(response) if response.status == 200 else None
+
+        options = route.signing and route.signing + self._credentials
+        deadline = time.monotonic() + READ_SECONDS
         try:
-            with self._connections.get(origin, target, headers, time.monotonic() + READ_SECONDS) as response:
-                if response.status == 200:
-                    data = io.BytesIO()
-                    receive(uri, response, data, max_bytes, ITEM_LIMIT, decode=False)
-                    return Block.of(data.getvalue(), response.headers)
-        except (OSError, HTTPError, HTTPException, FailedPreconditionError):
+            response = yield from self._connections.request(
+                route.origin, route.path + target, accept, deadline, options
+            )
+        except (OSError, FailedPreconditionError):
             return None
         if response.status == 404:
             raise FileNotFoundError(uri)
-        return None
+        if response.status != 200:
+            return None
+        return Block.of(content.getvalue(), {name: response.header(name) for name in ("etag", "content-encoding")})
 
-    def _current_credentials(self) -> Any:
+    def _renew_credentials(self) -> None:
         async def load() -> Any:
             return await (await self._files.session.get_credentials()).get_frozen_credentials()
 
         with self._lock:
             if time.monotonic() >= self._credentials_expire:
-                self._credentials = sync(self._files.loop, load)
+                found = sync(self._files.loop, load)
+                self._credentials = (
+                    (pycurl.USERNAME, found.access_key.encode()),
+                    (pycurl.PASSWORD, found.secret_key.encode()),
+                    (pycurl.HTTPHEADER, [f"X-Amz-Security-Token: {found.token}"] if found.token else []),
+                )
                 self._credentials_expire = time.monotonic() + _CREDENTIAL_SECONDS
-            return self._credentials
 
 
 def _note_request(request: Any, **_: object) -> None:
@@ -122,14 +131,16 @@ def _note_request(request: Any, **_: object) -> None:
         sent.append(request)
 
 
-def _route_of(request: Any, name: str) -> _Route | None:
-    """Return the route of a successful request for the encoded key `name`; None unless SigV4 or unsigned."""
+def _route_of(request: Any, target: str) -> _Route | None:
+    """Return the route of a successful request that ends with `target`; None unless SigV4 or unsigned."""
     url = urlsplit(request.url)
+    sent = f"{url.path}?{url.query}" if url.query else url.path
     authorization = request.headers.get("Authorization", b"")
     region = _REGION.match(authorization.decode() if isinstance(authorization, bytes) else authorization)
-    if url.query or not url.path.endswith(f"/{name}") or (authorization and region is None):
+    if not sent.endswith(f"/{target}") or (authorization and region is None):
         return None
-    return _Route(Origin.of(url, _by_name), url.path.removesuffix(name), region[1] if region else "")
+    signing = ((pycurl.AWS_SIGV4, f"aws:amz:{region[1]}:s3"),) if region else ()
+    return _Route(Origin.of(url, _by_name), sent.removesuffix(target), signing)
 
 
 def _by_name(host: str, _: int) -> list[str]:

@@ -9,16 +9,20 @@ import re
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from functools import lru_cache
-from typing import BinaryIO, Final, cast
+from functools import lru_cache, partial
+from typing import Any, BinaryIO, Final, cast
 
+from zoofleet._storage.blocking import Blocking
+from zoofleet._storage.byte_budget import ByteBudget
 from zoofleet._storage.calls import progress
 from zoofleet._storage.connections import Connections
 from zoofleet._storage.local_files import LocalFiles
 from zoofleet._storage.mjpeg import WebCameras
 from zoofleet._storage.object_files import ObjectFiles
+from zoofleet._storage.object_reader import ObjectReader
 from zoofleet._storage.rtsp import LiveSources
 from zoofleet._storage.schemes import BUCKETS, LIVE_PORTS, TENANT, URI_PREFIX_RULE, is_uri_prefix
+from zoofleet._storage.steps import Steps
 from zoofleet._storage.throttle import Throttle
 from zoofleet._storage.uris import redacted, shown, split
 from zoofleet._storage.web_files import WebFiles
@@ -32,7 +36,7 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 
-__all__ = ["Storage", "refusing_credentials"]
+__all__ = ["Storage", "read_ahead", "refusing_credentials"]
 
 _FOLDERS: Final = "file:///, s3://, gs://, az://"
 """What can be listed and written."""
@@ -64,16 +68,17 @@ class Storage:
     names the address or `localhost`. `https://` alone allows every host, `s3://` alone every bucket. A prefix with
     `{tenant}` in it allows nothing until `of` has put a tenant there.
 
-    All methods but `relay` block; several threads may call them at once. Beside the errors that each names, they raise:
-    PermissionDeniedError, no prefix allows the URI, or the other side refuses it; InvalidArgumentError, the URI is
-    malformed or names no file; UnavailableError, the other side cannot be reached, is too slow, or fails. Within a
-    `calls.Call`, reads and listings report their progress and can be stopped.
+    All methods but `relay` and `fetch` block; several threads may call them at once. Beside the errors that each names,
+    they raise: PermissionDeniedError, no prefix allows the URI, or the other side refuses it; InvalidArgumentError, the
+    URI is malformed or names no file; UnavailableError, the other side cannot be reached, is too slow, or fails. Within
+    a `calls.Call`, reads and listings report their progress and can be stopped.
 
     Args:
         prefixes: what URIs may begin with.
         networks: networks of private addresses in which web servers may be, such as `10.0.0.0/8`.
         anonymous: prefixes of public buckets, which are accessed without credentials.
-        connections: the size of the connection pools; at least the number of threads that read at once.
+        connections: the size of the connection pool for S3; at least the number of threads that read at once.
+        budget: the memory for blocks that open objects read ahead; None to read none.
 
     Raises:
         InvalidArgumentError: a prefix is malformed.
@@ -85,19 +90,21 @@ class Storage:
         networks: Sequence[str] = (),
         anonymous: Sequence[str] = (),
         connections: int = _CONNECTIONS,
+        budget: ByteBudget | None = None,
     ) -> None:
         for prefix in prefixes:
             if not is_uri_prefix(prefix):
                 raise InvalidArgumentError(f"prefix {redacted(prefix)[:200]!r}; accepted: {URI_PREFIX_RULE}")
-        pool, throttle = Connections(connections), Throttle()  # shared by all tenants
+        pool, throttle, blocking = Connections(), Throttle(), Blocking()  # shared by all tenants
+        self._run = blocking.run
 
         def stores(allowed: Sequence[str]) -> _Stores:
             return (
                 LocalFiles(allowed),
                 WebFiles(allowed, networks, pool, throttle),
-                ObjectFiles(allowed, anonymous, connections),
+                ObjectFiles(allowed, anonymous, connections, budget),
                 LiveSources(allowed, networks),
-                WebCameras(allowed, networks, pool),
+                WebCameras(allowed, networks, pool, blocking),
             )
 
         self._stores_of = lru_cache(_TENANTS)(
@@ -165,10 +172,24 @@ class Storage:
     def read_versioned(self, uri: str, max_bytes: int) -> tuple[bytes, str]:
         """Do as `read`, and also return the version of those bytes, or "" if unknown. That takes no further request."""
         try:
-            store = self._store(uri)
-            return (store.read(uri, max_bytes), "") if isinstance(store, WebFiles) else store.read(uri, max_bytes)
+            if self._store(uri) is self._files:
+                return self._files.read(uri, max_bytes)
         except Exception as error:  # noqa: BLE001 - as in `_errors`, which is too slow for each image
             raise _translated(uri, error) from None
+        return self._run(self.fetch(uri, max_bytes))
+
+    def fetch(self, uri: str, max_bytes: int) -> Steps[tuple[bytes, str]]:
+        """Return the steps of `read_versioned`, for a `Downloader`."""
+        try:
+            store = self._store(uri)
+            if isinstance(store, WebFiles):
+                return (yield from store.read(uri, max_bytes)), ""
+            if isinstance(store, ObjectFiles):
+                return (yield from store.read(uri, max_bytes))
+            found: tuple[bytes, str] = yield partial(store.read, uri, max_bytes)
+        except Exception as error:  # noqa: BLE001 - as in `_errors`, which is too slow for each image
+            raise _translated(uri, error) from None
+        return found
 
     def open(self, uri: str) -> BinaryIO:
         """Open a file, whose reader may seek and raises the same errors. Close it, or use it in a `with` statement.
@@ -182,7 +203,7 @@ class Storage:
         """Do as `open`, and also return the version, as `read_versioned` does."""
         with _errors(uri):
             store = self._store(uri)
-            file, version = (store.open(uri), "") if isinstance(store, WebFiles) else store.open(uri)
+            file, version = (self._run(store.open(uri)), "") if isinstance(store, WebFiles) else store.open(uri)
             size = _LOCAL_BUFFER_BYTES if store is self._files else _BUFFER_BYTES
             return cast(BinaryIO, io.BufferedReader(_Reader(uri, file), size)), version
 
@@ -202,12 +223,12 @@ class Storage:
             NotFoundError: there is no such file.
         """
         with _errors(uri):
-            self._web.download(uri, into, allow_endless=True)
+            self._run(self._web.download(uri, into, allow_endless=True))
 
     def post(self, uri: str, body: bytes, headers: Mapping[str, str], seconds: float) -> None:
         """Send a POST request to a web server, which must answer with a 2xx status within a timeout."""
         with _errors(uri):
-            self._web.post(uri, body, headers, seconds)
+            self._run(self._web.post(uri, body, headers, seconds))
 
     def list(self, uri: str, after: str = "", *, everything: bool = False) -> Iterator[str]:
         """List the URIs of the files under a folder, or of those that match a glob, while they are asked for.
@@ -289,11 +310,12 @@ class Storage:
             self._folders(uri).delete(uri)
 
     def _store(self, uri: str) -> LocalFiles | WebFiles | ObjectFiles:
-        # Parsing a URI takes longer than reading a cached file.
-        scheme = "file" if uri.startswith("file:///") and uri.isprintable() else split(uri).scheme
+        # Parsing a URI takes longer than reading a cached file. The stores check the rest.
+        is_usual = uri.startswith(("file:///", "s3://", "https://", "http://")) and uri.isprintable()
+        scheme = uri.partition(":")[0] if is_usual else split(uri).scheme
         if scheme == "file":
             return self._files
-        if self.is_web(uri):
+        if scheme in ("http", "https"):
             return self._web
         if scheme in BUCKETS:
             return self._objects
@@ -304,6 +326,13 @@ class Storage:
         if isinstance(store, WebFiles):
             raise InvalidArgumentError(f"{shown(uri)} can only be read; accepted: {_FOLDERS}")
         return store
+
+
+def read_ahead(file: BinaryIO, *, has_footer: bool) -> None:
+    """Start to download a file from `Storage.open` that will be read whole, if it is an object in a bucket."""
+    reader: _Reader = cast(Any, file).raw
+    if isinstance(reader.file, ObjectReader):
+        reader.file.read_ahead(has_footer=has_footer)
 
 
 @contextmanager
@@ -320,7 +349,7 @@ class _Reader(io.RawIOBase):
 
     def __init__(self, uri: str, file: BinaryIO) -> None:
         self._uri = uri
-        self._file = file
+        self.file = file
 
     def readable(self) -> bool:
         return True
@@ -329,27 +358,27 @@ class _Reader(io.RawIOBase):
         return True
 
     def fileno(self) -> int:
-        return self._file.fileno()
+        return self.file.fileno()
 
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
         progress()
         try:
-            if isinstance(self._file, io.RawIOBase):  # it needs no copy
-                return self._file.readinto(buffer) or 0
-            data = self._file.read(len(buffer))
+            if isinstance(self.file, io.RawIOBase):  # it needs no copy
+                return self.file.readinto(buffer) or 0
+            data = self.file.read(len(buffer))
         except Exception as error:  # noqa: BLE001 - as in `_errors`, which is too slow for each image
             raise _translated(self._uri, error) from None
         buffer[: len(data)] = data
         return len(data)
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        return self._file.seek(offset, whence)
+        return self.file.seek(offset, whence)
 
     def tell(self) -> int:
-        return self._file.tell()
+        return self.file.tell()
 
     def close(self) -> None:
-        self._file.close()
+        self.file.close()
         super().close()
 
 

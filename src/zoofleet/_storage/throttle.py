@@ -10,11 +10,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from zoofleet._storage.calls import sleep
+from zoofleet._storage.steps import Steps
 
 __all__ = ["Throttle", "retry_after"]
 
-_FIRST_INTERVAL: Final = 0.02
+_FIRST_INTERVAL: Final = 0.002
 _MAX_INTERVAL: Final = 10.0
 """Seconds between requests to a host after its first refusal, and at most."""
 
@@ -55,7 +55,7 @@ class Throttle:
         self._hosts: dict[str, _Host] = {}
         self._lock = threading.Lock()
 
-    def wait(self, name: str, patience: float) -> float | None:
+    def wait(self, name: str, patience: float) -> Steps[float | None]:
         """Wait until a request may be sent to a host, and return None.
 
         If that would take more than `patience` seconds, return at once after how many seconds to try again.
@@ -71,7 +71,7 @@ class Throttle:
                     return host.next_deferred - now
                 host.next_request = turn + host.interval(now)
             if turn > now:
-                sleep(turn - now)
+                yield turn - now
             if self._hosts.get(name) is host:  # otherwise there was another refusal meanwhile
                 break
         return None

@@ -10,17 +10,22 @@ from collections.abc import Mapping, Sequence
 from typing import IO, BinaryIO, Final
 from urllib.parse import SplitResult, urljoin
 
-from zoofleet._storage.connections import PORTS, READ_SECONDS, Connections, Origin, receive
-from zoofleet._storage.hosts import Hosts, quoted
+import pycurl
+
+from zoofleet._storage.bodies import Body
+from zoofleet._storage.connections import PORTS, READ_SECONDS, Connections, Origin, headers_option
+from zoofleet._storage.hosts import Hosts, normalized, quoted
+from zoofleet._storage.steps import Response, Sink, Steps
 from zoofleet._storage.throttle import Throttle, retry_after
 from zoofleet._storage.uris import ITEM_LIMIT, denied, shown, split, status_error
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ThrottledError, UnavailableError
 
-__all__ = ["WebFiles"]
+__all__ = ["WebFiles", "target_of"]
 
 _MAX_REDIRECTS: Final = 10
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 _ENDLESS: Final = "multipart/x-mixed-replace"
+_is_page: Final = re.compile(rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype html|!--|html|head|body|script|meta)").match
 
 _READ_PATIENCE: Final = 10.0
 """Longest wait for a throttling host within `read`. For longer waits, the item returns to the queue."""
@@ -40,7 +45,7 @@ class WebFiles:
     Args:
         prefixes: what URIs may begin with, `https://` alone for all hosts; those of other schemes do not matter.
         networks: networks of private addresses in which hosts may be, such as `10.0.0.0/8`.
-        connections: the connection pool.
+        connections: sends the requests.
         throttle: the backoff state of hosts.
     """
 
@@ -53,85 +58,91 @@ class WebFiles:
 
     def check(self, uri: str) -> None:
         """Raise PermissionDeniedError where no prefix allows the URI. It asks no name server."""
-        parts = split(uri)
-        if parts.username is not None or not self._hosts.allow(parts):
-            raise denied(uri)
+        self._checked(uri)
 
-    def read(self, uri: str, max_bytes: int) -> bytes:
+    def read(self, uri: str, max_bytes: int) -> Steps[bytes]:
         """Return the bytes that a server has at a URI."""
-        data = io.BytesIO()
-        self._copy(uri, data, max_bytes, ITEM_LIMIT, READ_SECONDS, _READ_PATIENCE)
+        content = io.BytesIO()
+        yield from self._copy(uri, Body(uri, content.write, max_bytes, ITEM_LIMIT), READ_SECONDS, _READ_PATIENCE)
         # Unlike an error about an image's content, this one replaces no stored result.
-        if re.match(rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype html|!--|html|head|body|script|meta)", data.getvalue()):
+        if _is_page(data := content.getvalue()):
             raise InvalidArgumentError(f"{shown(uri)} returned a web page, such as a login form, instead of a file")
-        return data.getvalue()
+        return data
 
-    def open(self, uri: str) -> BinaryIO:
+    def open(self, uri: str) -> Steps[BinaryIO]:
         """Copy what a server has at a URI into a temporary file, whose reader may seek and take its time."""
         file = tempfile.TemporaryFile()  # noqa: SIM115 - the caller closes it
         try:
-            self.download(uri, file, allow_endless=False)
+            yield from self.download(uri, file, allow_endless=False)
             file.seek(0)
         except BaseException:
             file.close()
             raise
         return file
 
-    def download(self, uri: str, into: IO[bytes], *, allow_endless: bool) -> None:
+    def download(self, uri: str, into: IO[bytes], *, allow_endless: bool) -> Steps[None]:
         """Write what a server has at a URI into a file, as it arrives."""
-        self._copy(uri, into, _COPY_BYTES, "the limit for downloads", _COPY_SECONDS, _COPY_PATIENCE, allow_endless)
+        body = Body(uri, into.write, _COPY_BYTES, "the limit for downloads")
+        return self._copy(uri, body, _COPY_SECONDS, _COPY_PATIENCE, allow_endless)
 
-    def post(self, uri: str, body: bytes, headers: Mapping[str, str], seconds: float) -> None:
+    def post(self, uri: str, body: bytes, headers: Mapping[str, str], seconds: float) -> Steps[None]:
         """Send a POST request that must get a 2xx status in time. Redirects are not followed."""
-        self.check(uri)
-        parts = split(uri)
-        origin = Origin.of(parts, self._hosts.addresses)
-        with self._connections.request(origin, _target(parts), headers, time.monotonic() + seconds, body) as response:
-            if not 200 <= response.status < 300:
-                raise status_error(uri, response.status)
+        parts = self._checked(uri)
+        options = (
+            (pycurl.POSTFIELDSIZE, len(body)),
+            (pycurl.COPYPOSTFIELDS, body),
+            headers_option(*(f"{name}: {value}" for name, value in headers.items())),
+        )
+        origin, deadline = Origin.of(parts, self._hosts.addresses), time.monotonic() + seconds
+        response = yield from self._connections.request(origin, target_of(parts), lambda _: None, deadline, options)
+        if not 200 <= response.status < 300:
+            raise status_error(uri, response.status)
 
-    def _copy(
-        self,
-        uri: str,
-        into: IO[bytes],
-        max_bytes: int,
-        limit: str,
-        seconds: float,
-        patience: float,
-        allow_endless: bool = False,
-    ) -> None:
+    def _checked(self, uri: str) -> SplitResult:
+        parts = normalized(split(uri))
+        if "@" in parts.netloc or not self._hosts.allow(parts):
+            raise denied(uri)
+        return parts
+
+    def _copy(self, uri: str, body: Body, seconds: float, patience: float, allow_endless: bool = False) -> Steps[None]:
+        def accept(response: Response) -> Sink | None:
+            if not 200 <= response.status < 300:
+                return None
+            if not allow_endless and response.header("content-type").lower().startswith(_ENDLESS):
+                raise InvalidMediaError(
+                    f"{shown(uri)} is an endless stream (Motion JPEG), not a file; use 'zoofleet video'"
+                )
+            return body.decoded(response)
+
         give_up = time.monotonic() + _WAITS * patience
         where, redirects = uri, 0
         while redirects <= _MAX_REDIRECTS:
-            self.check(where)
-            parts = split(where)
+            parts = self._checked(where)
             origin = Origin.of(parts, self._hosts.addresses)
             host = origin.authority
             longest = min(patience, give_up - time.monotonic())
-            if (pause := self._throttle.wait(host, max(longest, 0.1))) is not None:
+            if (pause := (yield from self._throttle.wait(host, max(longest, 0.1)))) is not None:
                 raise ThrottledError(f"{shown(uri)}: the server limits the request rate; retry in {pause:.0f} s", pause)
             sent_at = time.monotonic()
-            with self._connections.get(origin, _target(parts), {}, sent_at + seconds) as response:
-                if 200 <= response.status < 300:
-                    if not allow_endless and response.headers.get("Content-Type", "").lower().startswith(_ENDLESS):
-                        raise InvalidMediaError(
-                            f"{shown(uri)} is an endless stream (Motion JPEG), not a file; use 'zoofleet video'"
-                        )
-                    receive(uri, response, into, max_bytes, limit, decode=True)
-                    return
+            response = yield from self._connections.request(origin, target_of(parts), accept, sent_at + seconds)
+            if 200 <= response.status < 300:
+                body.finish()
+                return
             seconds -= time.monotonic() - sent_at  # waits for the throttle do not count toward the timeout
-            if (pause := retry_after(response.status, response.headers)) is not None:
+            headers = {name: response.header(name.lower()) for name in ("Retry-After", "Date", "Location")}
+            if (pause := retry_after(response.status, headers)) is not None:
                 self._throttle.refused(host, sent_at, pause)
                 if pause > longest:
                     raise ThrottledError(f"{shown(uri)}: HTTP status {response.status}; retry in {pause:.0f} s", pause)
-            elif response.status in _REDIRECTS and (locations := response.headers.getlist("Location")):
+            elif response.status in _REDIRECTS and response.values("location"):
                 # Headers arrive decoded as Latin-1, but servers send UTF-8. Other bytes are passed on unchanged.
-                where = urljoin(where, locations[0].encode("latin-1").decode(errors="surrogateescape"))
+                where = urljoin(where, headers["Location"].encode("latin-1").decode(errors="surrogateescape"))
                 redirects += 1
             else:
                 raise status_error(uri, response.status)
         raise UnavailableError(f"{shown(uri)}: more than {_MAX_REDIRECTS} redirects")
 
 
-def _target(parts: SplitResult) -> str:
+def target_of(parts: SplitResult) -> str:
+    """Return the path and query of a URL as a request names them."""
     return quoted(f"{parts.path or '/'}{'?' if parts.query else ''}{parts.query}")

@@ -18,7 +18,7 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidMediaError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.api import item_runner
+from zoofleet.worker.api import downloads
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.items import EncodedItem
 from zoofleet.worker.runtime.images import image_decoding
@@ -116,7 +116,7 @@ async def test_the_label_map_of_a_large_image_has_its_size():
 
 
 async def test_only_a_few_large_files_are_in_memory_while_small_ones_pass(monkeypatch):
-    monkeypatch.setattr(item_runner, "_LARGE_FILE_BYTES", 10_000)
+    monkeypatch.setattr(downloads, "LARGE_FILE_BYTES", 10_000)
     started, proceed, run_item = [], asyncio.Event(), VisionTask.run
 
     async def held(self, pipeline, item_id, *arguments):
@@ -134,8 +134,8 @@ async def test_only_a_few_large_files_are_in_memory_while_small_ones_pass(monkey
     names = [*["scene.jpg"] * 8, "black-on-clear.png"]
     items = [vision_pb2.Item(media=[vision_pb2.Media(uri=(INPUTS / name).as_uri())]) for name in names]
     running = asyncio.create_task(outcomes(items, uri_prefixes=(f"{INPUTS.as_uri()}/",)))
-    await until(lambda: decoded and len(started) >= item_runner.LARGE_FILE_ITEMS)
+    await until(lambda: decoded and len(started) >= downloads.LARGE_FILE_ITEMS)
     waiting = len(names) - len(started) - len(decoded)
     proceed.set()
     assert [len(found) for found in (await running).values()] == [2] * 9
-    assert waiting == 8 - item_runner.LARGE_FILE_ITEMS
+    assert waiting == 8 - downloads.LARGE_FILE_ITEMS

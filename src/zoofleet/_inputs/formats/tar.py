@@ -150,7 +150,7 @@ def _normalized(name: bytes) -> str:
 
 def _kind(name: str, choices: Choices) -> FileKind | None:
     """Return what a member is; None if its name does not tell."""
-    if is_hidden(f"/{name}".replace("/../", "/")):
+    if is_hidden(f"/{name}"):
         return FileKind.HIDDEN
     kind = kind_of(name)
     if choices.suffixes and kind in (choices.wanted, None) and split_name(name)[1] not in choices.suffixes:

@@ -1,0 +1,87 @@
+"""Runs the steps of a storage operation in the calling thread."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Generator
+from contextlib import closing
+from typing import Any, Final, TypeVar
+
+from zoofleet._storage import calls
+from zoofleet._storage.curl import Curl, Transfer
+from zoofleet._storage.steps import Request, Response, Steps
+
+__all__ = ["Blocking"]
+
+_T = TypeVar("_T")
+
+_POLL_SECONDS: Final = 0.25
+_THREADS: Final = 32
+_CONNECTIONS_PER_THREAD: Final = 2
+"""Together, these bound the idle connections, however many hosts there are."""
+
+
+class Blocking:
+    """Runs steps, and keeps connections for later ones. Thread-safe. Within a `calls.Call`, it can be stopped."""
+
+    def __init__(self) -> None:
+        self._idle: list[Curl] = []
+        weakref.finalize(self, _close_all, self._idle).atexit = False
+
+    def run(self, steps: Steps[_T]) -> _T:
+        """Run steps to their end, and return their value."""
+        with closing(self.advance(steps)) as advancing:
+            while True:
+                try:
+                    next(advancing)
+                except StopIteration as end:
+                    value: _T = end.value
+                    return value
+
+    def advance(self, steps: Steps[_T]) -> Generator[None, None, _T]:
+        """Do as `run`, but yield whenever a sink may have got bytes. Closing the generator aborts the request."""
+        outcome: Any = None
+        with closing(steps):
+            while True:
+                try:
+                    step = steps.throw(outcome) if isinstance(outcome, Exception) else steps.send(outcome)
+                except StopIteration as end:
+                    value: _T = end.value
+                    return value
+                try:
+                    if isinstance(step, Request):
+                        outcome = yield from self._send(step)
+                    elif callable(step):
+                        outcome = step()
+                    else:
+                        calls.sleep(step)
+                        outcome = None
+                except Exception as error:  # noqa: BLE001 - raised at the step
+                    outcome = error
+
+    def _send(self, request: Request) -> Generator[None, None, Response | Exception]:
+        try:
+            curl = self._idle.pop()
+        except IndexError:
+            curl = Curl(_CONNECTIONS_PER_THREAD)
+        outcomes: list[Response | Exception] = []
+        transfer = Transfer(request, lambda _: calls.progress(), outcomes.append)
+        try:
+            calls.progress()
+            curl.start(transfer)
+            while not outcomes:
+                calls.raise_if_stopped()
+                curl.poll(_POLL_SECONDS)
+                yield
+        finally:
+            curl.abort(transfer)
+            if len(self._idle) < _THREADS:
+                self._idle.append(curl)
+            else:
+                curl.close()
+        return outcomes[0]
+
+
+def _close_all(idle: list[Curl]) -> None:
+    for curl in idle:
+        curl.close()

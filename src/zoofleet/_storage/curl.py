@@ -1,0 +1,222 @@
+"""Sends many HTTP requests at once from one thread, with libcurl."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+import pycurl
+
+from zoofleet._storage.steps import ConnectError, Options, Request, Response, Sink
+
+__all__ = ["Curl", "Transfer"]
+
+_IDLE_SECONDS: Final = 15.0
+"""Timeout for the start of a response, and for the next bytes of its body."""
+
+_SWEEP_SECONDS: Final = 0.25
+"""Interval at which timeouts are checked."""
+
+_DRAIN_BYTES: Final = 64 * 1024
+"""Maximum size of an unwanted body, such as an error page, that is read to keep its connection."""
+
+_OPTIONS: Final[Options] = (
+    (pycurl.PROTOCOLS, pycurl.PROTO_HTTP | pycurl.PROTO_HTTPS),
+    (pycurl.HTTP_VERSION, pycurl.CURL_HTTP_VERSION_1_1),
+    (pycurl.USERAGENT, "zoofleet"),
+    (pycurl.NOSIGNAL, 1),
+    (pycurl.NOPROXY, ""),  # each request names its proxy, so libcurl must not consult the environment
+    (pycurl.BUFFERSIZE, 256 * 1024),
+    (pycurl.MAXAGE_CONN, 30),  # firewalls drop idle connections without notice
+)
+
+_NOT_CONNECTED: Final = frozenset(
+    {
+        pycurl.E_COULDNT_RESOLVE_PROXY,
+        pycurl.E_COULDNT_RESOLVE_HOST,
+        pycurl.E_COULDNT_CONNECT,
+        pycurl.E_SSL_CONNECT_ERROR,
+    }
+)
+
+_EVENTS: Final = {
+    pycurl.POLL_IN: selectors.EVENT_READ,
+    pycurl.POLL_OUT: selectors.EVENT_WRITE,
+    pycurl.POLL_INOUT: selectors.EVENT_READ | selectors.EVENT_WRITE,
+}
+_READY: Final = {
+    selectors.EVENT_READ: pycurl.CSELECT_IN,
+    selectors.EVENT_WRITE: pycurl.CSELECT_OUT,
+    selectors.EVENT_READ | selectors.EVENT_WRITE: pycurl.CSELECT_IN | pycurl.CSELECT_OUT,
+}
+_ABORT: Final = -1
+
+_Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
+"""Each request registers its socket and removes it. Unlike epoll, poll needs no system call for that."""
+
+
+class Transfer:
+    """A request in progress.
+
+    Args:
+        request: the request.
+        on_bytes: called with what the sink returns for each part of the body. It may raise.
+        on_end: called with the response or the error, unless the transfer is aborted.
+    """
+
+    __slots__ = ("active_at", "error", "handle", "lines", "on_bytes", "on_end", "request", "response", "sink", "size")
+
+    def __init__(
+        self, request: Request, on_bytes: Callable[[int], None], on_end: Callable[[Response | Exception], None]
+    ) -> None:
+        self.request = request
+        self.on_bytes = on_bytes
+        self.on_end = on_end
+        self.handle: Any = None
+        self.lines: list[bytes] = []
+        self.response: Response | None = None
+        self.sink: Sink | None = None
+        self.error: Exception | None = None
+        self.size = 0
+        self.active_at = time.monotonic()
+
+    def write(self, data: bytes) -> int | None:
+        """Take the next bytes of the body, as libcurl's write callback."""
+        self.size += len(data)
+        self.active_at = time.monotonic()
+        try:
+            if self.response is None:
+                self._accept()
+            if self.sink is None:
+                return _ABORT if self.size > _DRAIN_BYTES else None
+            self.on_bytes(self.sink(data))
+        except Exception as error:  # noqa: BLE001 - it cannot pass through libcurl
+            self.error = error
+            return _ABORT
+        return None
+
+    def outcome(self, code: int, message: str) -> Response | Exception:
+        """Return the response or the error, given libcurl's result."""
+        if self.response is None and self.error is None and (not code or self._has_headers()):
+            try:
+                self._accept()
+            except Exception as error:  # noqa: BLE001 - raised at the step
+                return error
+        if self.error is not None:
+            return self.error
+        if self.response is not None and (not code or self.sink is None):
+            return self.response
+        return self._failure(code, message)
+
+    def _has_headers(self) -> bool:
+        """Return whether the server's final headers are complete. The lines also have those of a proxy's tunnel."""
+        return self.handle.getinfo(pycurl.RESPONSE_CODE) >= 200 and bool(self.lines) and not self.lines[-1].strip()
+
+    def _accept(self) -> None:
+        self.response = Response(self.lines)
+        self.sink = self.request.accept(self.response)
+
+    def _failure(self, code: int, message: str) -> OSError:
+        if (status := self.handle.getinfo(pycurl.HTTP_CONNECTCODE)) >= 300:
+            return ConnectError(f"CONNECT got HTTP status {status}", status)
+        if code == pycurl.E_PEER_FAILED_VERIFICATION:
+            return ConnectError(f"CERTIFICATE_VERIFY_FAILED: {message}", is_untrusted=True)
+        if code == pycurl.E_OPERATION_TIMEDOUT:
+            return TimeoutError("timed out") if self.handle.getinfo(pycurl.REQUEST_SIZE) else ConnectError("timed out")
+        if code == pycurl.E_PARTIAL_FILE and self.response is not None and (length := self.response.length):
+            return ConnectionError(f"the body ended after {self.size} bytes, with {length - self.size} more expected")
+        if code == pycurl.E_COULDNT_CONNECT and (number := self.handle.getinfo(pycurl.OS_ERRNO)):
+            return ConnectError(os.strerror(number))
+        return ConnectError(message) if code in _NOT_CONNECTED else ConnectionError(message)
+
+
+class Curl:
+    """Transfers that share keep-alive connections. Only one thread may use it at a time.
+
+    Args:
+        connections: the number of open connections above which idle ones are closed.
+        wake_fd: a file descriptor that ends `poll` while it is readable.
+    """
+
+    def __init__(self, connections: int, wake_fd: int | None = None) -> None:
+        self._selector = _Selector()
+        self._wake_fd = wake_fd
+        if wake_fd is not None:
+            self._selector.register(wake_fd, selectors.EVENT_READ)
+        self._multi = pycurl.CurlMulti()
+        self._multi.setopt(pycurl.M_MAXCONNECTS, connections)
+        self._multi.setopt(pycurl.M_SOCKETFUNCTION, _watcher(self._selector))
+        self._transfers: dict[pycurl.Curl, Transfer] = {}
+        self._idle: list[tuple[pycurl.Curl, Options]] = []
+        self._next_sweep = 0.0
+
+    def start(self, transfer: Transfer) -> None:
+        """Start a transfer. Raises ValueError if its URL is not ASCII."""
+        request = transfer.request
+        handle, options = self._idle.pop() if self._idle else (pycurl.Curl(), ())
+        if options != request.options:
+            handle.reset()
+            for option, value in (*_OPTIONS, *request.options):
+                handle.setopt(option, value)
+        handle.setopt(pycurl.URL, request.url)
+        handle.setopt(pycurl.HEADERFUNCTION, transfer.lines.append)
+        handle.setopt(pycurl.WRITEFUNCTION, transfer.write)
+        self._multi.add_handle(handle)
+        transfer.handle, self._transfers[handle] = handle, transfer
+
+    def abort(self, transfer: Transfer) -> None:
+        """End a transfer, unless it has ended."""
+        if (handle := transfer.handle) is not None:
+            self._multi.remove_handle(handle)
+            handle.unsetopt(pycurl.WRITEFUNCTION)  # or an idle handle would keep the body alive
+            del self._transfers[handle]
+            self._idle.append((handle, transfer.request.options))
+            transfer.handle = None
+
+    def poll(self, seconds: float) -> None:
+        """Wait up to so many seconds for progress, and call back the transfers that have any."""
+        if self._transfers:
+            due = self._multi.timeout()
+            seconds = min(seconds, _SWEEP_SECONDS, seconds if due < 0 else due / 1000)
+        for key, events in self._selector.select(seconds):
+            if key.fd != self._wake_fd:
+                self._multi.socket_action(key.fd, _READY[events])
+        if self._multi.timeout() == 0:
+            self._multi.socket_action(pycurl.SOCKET_TIMEOUT, 0)
+        _, succeeded, failed = self._multi.info_read()
+        ended = [(self._transfers[handle], 0, "") for handle in succeeded]
+        ended += [(self._transfers[handle], code, message) for handle, code, message in failed]
+        for transfer, code, message in ended:
+            self._end(transfer, code, message)
+        if (now := time.monotonic()) >= self._next_sweep:
+            self._next_sweep = now + _SWEEP_SECONDS
+            for transfer in list(self._transfers.values()):
+                if now > min(transfer.request.deadline, transfer.active_at + _IDLE_SECONDS):
+                    self._end(transfer, pycurl.E_OPERATION_TIMEDOUT, "")
+
+    def close(self) -> None:
+        """Abort all transfers, and close the connections."""
+        for transfer in list(self._transfers.values()):
+            self.abort(transfer)
+        self._multi.close()
+        self._selector.close()
+
+    def _end(self, transfer: Transfer, code: int, message: str) -> None:
+        outcome = transfer.outcome(code, message)
+        self.abort(transfer)
+        transfer.on_end(outcome)
+
+
+def _watcher(selector: selectors.BaseSelector) -> Callable[[int, int, Any, Any], None]:
+    """Return libcurl's socket callback."""
+
+    def watch(what: int, descriptor: int, _multi: Any, _data: Any) -> None:
+        if descriptor in (selector.get_map() or ()):
+            selector.unregister(descriptor)
+        if events := _EVENTS.get(what):
+            selector.register(descriptor, events)
+
+    return watch

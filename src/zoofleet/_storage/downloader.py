@@ -1,0 +1,171 @@
+"""Runs the steps of many downloads in one thread, and reports those that have ended in groups."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from zoofleet._storage.byte_budget import ByteBudget
+from zoofleet._storage.calls import Call
+from zoofleet._storage.curl import Curl, Transfer
+from zoofleet._storage.steps import Request, Steps
+from zoofleet.errors import ItemTooLargeError
+
+__all__ = ["Download", "Downloader"]
+
+_REPORT_SECONDS: Final = 0.01
+"""Minimum interval between reports. Each one wakes another thread, which costs as much as a download."""
+
+_IDLE_SECONDS: Final = 3600.0
+
+
+class Download:
+    """One operation of a `Downloader`.
+
+    Args:
+        steps: its steps.
+        budget: counts the bytes as they arrive. If they do not fit, its step raises ItemTooLargeError.
+
+    Attributes:
+        active_at: the `time.monotonic()` of its last progress.
+        outcome: once it is reported, the value or the error of its steps.
+        received: its bytes in the budget. Whoever gets the report returns them.
+        is_over_budget: whether its bytes did not fit.
+    """
+
+    __slots__ = ("active_at", "budget", "is_over_budget", "outcome", "received", "steps", "stop")
+
+    def __init__(self, steps: Steps[Any], budget: ByteBudget | None) -> None:
+        self.steps: Steps[Any] | None = steps
+        self.budget = budget
+        self.active_at = time.monotonic()
+        self.outcome: Any = None
+        self.received = 0
+        self.is_over_budget = False
+        self.stop: Callable[[], None] | None = None
+
+    def note(self, count: int) -> None:
+        """Count bytes that have arrived."""
+        self.active_at = time.monotonic()
+        if self.budget is not None:
+            if not self.budget.take(count):
+                self.is_over_budget = True
+                raise ItemTooLargeError("the file does not fit into the memory for downloads")
+            self.received += count
+
+
+class Downloader:
+    """A thread that runs downloads. Its methods are thread-safe and do not block, except `close`.
+
+    Args:
+        connections: the number of open connections above which idle ones are closed.
+        threads: runs the blocking steps.
+        report: called in the thread with downloads that have ended.
+    """
+
+    def __init__(self, connections: int, threads: Executor, report: Callable[[list[Download]], None]) -> None:
+        self._threads = threads
+        self._report = report
+        self._woken, self._waker = socket.socketpair()
+        self._curl = Curl(connections, self._woken.fileno())
+        self._inbox: list[Callable[[], None]] = []
+        """Work for the thread. The socket has one byte while there is any."""
+        self._posting = threading.Lock()
+        self._is_closed = False
+        self._timers: list[tuple[float, int, Download]] = []
+        self._order = itertools.count()
+        self._ended: list[Download] = []
+        self._reported_at = 0.0
+        self._thread = threading.Thread(target=self._run, name="download", daemon=True)
+        self._thread.start()
+
+    def start(self, downloads: Iterable[Download]) -> None:
+        """Start downloads."""
+        self._post(*(partial(self._advance, download, None) for download in downloads))
+
+    def cancel(self, download: Download) -> None:
+        """Stop a download and return its bytes to the budget. If it has ended, it is still reported."""
+        self._post(partial(self._cancel, download))
+
+    def close(self) -> None:
+        """Stop all transfers, and wait for the thread."""
+        self._post(partial(setattr, self, "_is_closed", True))
+        self._thread.join()
+
+    def _post(self, *work: Callable[[], None]) -> None:
+        with self._posting:
+            if work and not self._inbox:
+                with suppress(OSError):  # the thread has ended
+                    self._waker.send(b"\0")
+            self._inbox += work
+
+    def _run(self) -> None:
+        with self._woken, self._waker:
+            while not self._is_closed:
+                self._curl.poll(self._seconds_to_wait())
+                if self._inbox:
+                    self._read_inbox()
+                now = time.monotonic()
+                while self._timers and self._timers[0][0] <= now:
+                    self._advance(heapq.heappop(self._timers)[2], None)
+                if self._ended and now >= self._reported_at + _REPORT_SECONDS:
+                    self._report(self._ended)
+                    self._ended, self._reported_at = [], now
+            self._curl.close()
+
+    def _read_inbox(self) -> None:
+        with self._posting:
+            self._woken.recv(1)
+            inbox, self._inbox = self._inbox, []
+        for work in inbox:
+            work()
+
+    def _seconds_to_wait(self) -> float:
+        now = time.monotonic()
+        until = self._timers[0][0] if self._timers else now + _IDLE_SECONDS
+        return max(min(until, self._reported_at + _REPORT_SECONDS if self._ended else until) - now, 0.0)
+
+    def _advance(self, download: Download, outcome: Any) -> None:
+        """Give a download the outcome of its step, and begin the next one."""
+        if (steps := download.steps) is None:
+            return
+        download.stop = None
+        try:
+            step = steps.throw(outcome) if isinstance(outcome, Exception) else steps.send(outcome)
+        except Exception as end:  # noqa: BLE001 - its outcome
+            download.steps, download.outcome = None, end.value if isinstance(end, StopIteration) else end
+            self._ended.append(download)
+            return
+        try:
+            if isinstance(step, Request):
+                self._curl.start(transfer := Transfer(step, download.note, partial(self._advance, download)))
+                download.stop = partial(self._curl.abort, transfer)
+            elif callable(step):
+                call = Call()
+                call.start(step, self._threads).add_done_callback(partial(self._resume, download))
+                download.stop = call.stop
+            else:
+                heapq.heappush(self._timers, (time.monotonic() + step, next(self._order), download))
+        except Exception as error:  # noqa: BLE001 - one download must not end the others
+            self._advance(download, error)
+
+    def _resume(self, download: Download, done: Future[Any]) -> None:
+        if not done.cancelled():
+            self._post(partial(self._advance, download, done.exception() or done.result()))
+
+    def _cancel(self, download: Download) -> None:
+        if (steps := download.steps) is not None:
+            if download.stop is not None:
+                download.stop()
+            download.steps = download.stop = None
+            steps.close()
+            if download.budget is not None:
+                download.budget.add(-download.received)

@@ -1,0 +1,93 @@
+"""Storage operations as generators of steps, so that one thread can run a single operation or thousands.
+
+A generator yields a `Request` and gets its `Response`, a float and waits that many seconds, or a blocking function and
+gets its value. The error of a step is raised at its `yield`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias, TypeVar
+
+__all__ = ["ConnectError", "Options", "Request", "Response", "Sink", "Step", "Steps"]
+
+_T = TypeVar("_T")
+
+Options: TypeAlias = tuple[tuple[int, object], ...]
+"""libcurl's options, with their values."""
+
+Sink: TypeAlias = Callable[[bytes], int]
+"""Takes the next bytes of a body, and returns by how many bytes its memory has grown."""
+
+
+class Response:
+    """The status and headers of an HTTP response. Names are given in lower case, and values are decoded as Latin-1.
+
+    Headers are found on demand, because a download needs few of them.
+    """
+
+    __slots__ = ("_lower", "_text", "status")
+
+    def __init__(self, lines: Sequence[bytes]) -> None:
+        data = b"".join(lines)
+        data = data[data.rfind(b"\nHTTP/") + 1 :]  # after interim responses and a proxy's
+        self._text, self._lower = data.decode("latin-1"), data.lower().decode("latin-1")
+        self.status = int(data.split(None, 2)[1])
+
+    @property
+    def length(self) -> int | None:
+        """The bytes of the body, if the response states them."""
+        length = self.header("content-length")
+        return int(length) if length.isdecimal() and not self.header("transfer-encoding") else None
+
+    @property
+    def keeps_connection(self) -> bool:
+        """Whether the server accepts another request on the connection."""
+        return self._text.startswith("HTTP/1.1") and self.header("connection").lower() != "close"
+
+    def header(self, name: str) -> str:
+        """Return the first value of a header, or "" if there is none."""
+        if (start := self._lower.find(f"\n{name}:")) < 0:
+            return ""
+        return self._text[start + len(name) + 2 : self._text.find("\n", start + 1)].strip(" \t\r")
+
+    def values(self, name: str) -> list[str]:
+        """Return all values of a header."""
+        fields = (line.partition(":") for line in self._text.split("\n"))
+        return [value.strip(" \t\r") for each, _, value in fields if each.lower() == name]
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """An HTTP request. Redirects are not followed.
+
+    Attributes:
+        url: percent-encoded, and without the segments `.` and `..`.
+        options: how to connect and to authenticate, and the headers and body.
+        deadline: the `time.monotonic()` after which it fails, however steadily bytes arrive.
+        accept: given the response, returns the sink of its body, or None to discard that. It and the sink may raise.
+    """
+
+    url: str
+    options: Options
+    deadline: float
+    accept: Callable[[Response], Sink | None]
+
+
+class ConnectError(ConnectionError):
+    """A request was not sent, so another address may be tried.
+
+    Attributes:
+        tunnel_status: the status with which a proxy answered CONNECT, or 0.
+        is_untrusted: whether the server's certificate could not be verified.
+    """
+
+    def __init__(self, message: str, tunnel_status: int = 0, *, is_untrusted: bool = False) -> None:
+        super().__init__(message)
+        self.tunnel_status = tunnel_status
+        self.is_untrusted = is_untrusted
+
+
+Step: TypeAlias = Request | float | Callable[[], Any]
+Steps: TypeAlias = Generator[Step, Any, _T]

@@ -16,13 +16,16 @@ from typing import Any, Final
 from zoofleet._storage.byte_budget import ByteBudget
 from zoofleet._storage.calls import Call
 from zoofleet._storage.curl import Curl, Transfer
-from zoofleet._storage.steps import Request, Steps
+from zoofleet._storage.steps import Request, SilentRead, Steps
 from zoofleet.errors import ItemTooLargeError
 
 __all__ = ["Download", "Downloader"]
 
 _REPORT_SECONDS: Final = 0.01
 """Minimum interval between reports. Each one wakes another thread, which costs as much as a download."""
+
+_SILENT_SECONDS: Final = 10.0
+"""How long a `SilentRead` counts as making progress. On a slow link, it must not pass for a source that hangs."""
 
 _IDLE_SECONDS: Final = 3600.0
 
@@ -149,6 +152,8 @@ class Downloader:
                 self._curl.start(transfer := Transfer(step, download.note, partial(self._advance, download)))
                 download.stop = partial(self._curl.abort, transfer)
             elif callable(step):
+                if isinstance(step, SilentRead):
+                    download.active_at = time.monotonic() + _SILENT_SECONDS
                 call = Call()
                 call.start(step, self._threads).add_done_callback(partial(self._resume, download))
                 download.stop = call.stop

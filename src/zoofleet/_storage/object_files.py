@@ -27,7 +27,7 @@ from zoofleet._storage.byte_budget import ByteBudget
 from zoofleet._storage.object_reader import FIRST_BYTES, ObjectReader, decode, is_encoded
 from zoofleet._storage.s3_reads import S3Reads
 from zoofleet._storage.schemes import BUCKETS, bucket_options
-from zoofleet._storage.steps import Steps
+from zoofleet._storage.steps import SilentRead, Steps
 from zoofleet._storage.uris import (
     ITEM_LIMIT,
     Listed,
@@ -120,7 +120,7 @@ class ObjectFiles:
         key = self._key_of(path)
         if (client := _shared().get(key)) is None or client.is_outdated:
             client = yield functools.partial(_client, *key)
-        get = functools.partial(_get, client.files, path, 0, max_bytes + 1)
+        get = SilentRead(_get, client.files, path, 0, max_bytes + 1)
         try:
             block = (yield get) if client.direct is None else (yield from client.direct.read(path.uri, max_bytes, get))
         except Exception as error:  # noqa: BLE001 - as in `_access`, which is too slow for each image

@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
@@ -24,7 +23,7 @@ from fsspec.asyn import sync
 from zoofleet._storage.bodies import Body
 from zoofleet._storage.bucket_requests import Block, s3_object
 from zoofleet._storage.connections import READ_SECONDS, Connections, Origin
-from zoofleet._storage.steps import Options, Response, Sink, Steps
+from zoofleet._storage.steps import Options, Response, SilentRead, Sink, Steps
 from zoofleet._storage.uris import ITEM_LIMIT
 from zoofleet.errors import FailedPreconditionError
 
@@ -74,7 +73,7 @@ class S3Reads:
         target = quote(key, safe="/~") + (f"?versionId={quote(version, safe='~')}" if version else "")
         route = self._routes.get(bucket)
         block = None if route is None or not key else (yield from self._get(route, target, uri, max_bytes))
-        return block or (yield partial(self._learn_route, bucket, target, through_s3fs))
+        return block or (yield SilentRead(self._learn_route, bucket, target, through_s3fs))
 
     def _learn_route(self, bucket: str, target: str, through_s3fs: Callable[[], Block]) -> Block:
         sent: list[Any] = []

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
-__all__ = ["ConnectError", "Options", "Request", "Response", "Sink", "Step", "Steps"]
+__all__ = ["ConnectError", "Options", "Request", "Response", "SilentRead", "Sink", "Step", "Steps"]
 
 _T = TypeVar("_T")
 
@@ -87,6 +88,10 @@ class ConnectError(ConnectionError):
         super().__init__(message)
         self.tunnel_status = tunnel_status
         self.is_untrusted = is_untrusted
+
+
+class SilentRead(partial[Any]):
+    """A blocking step that receives a file through another library, which does not report its progress."""
 
 
 Step: TypeAlias = Request | float | Callable[[], Any]

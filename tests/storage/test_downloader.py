@@ -1,0 +1,56 @@
+"""The thread that runs many downloads."""
+
+import queue
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+from benchmarks.harness.slow_server import Site, serving
+from tests.support.waiting import block_until
+
+from zoofleet._storage.byte_budget import ByteBudget
+from zoofleet._storage.downloader import Download, Downloader
+from zoofleet._storage.steps import SilentRead
+from zoofleet._storage.storage import Storage
+from zoofleet.errors import NotFoundError
+
+
+@pytest.fixture
+def downloader():
+    ended = queue.Queue()
+
+    def report(group):
+        for each in group:
+            ended.put(each)
+
+    with ThreadPoolExecutor(4) as threads, closing(Downloader(8, threads, report)) as downloader:
+        downloader.ended = ended
+        yield downloader
+
+
+def test_each_download_is_reported_once_with_its_own_outcome(downloader):
+    with serving(Site([f"{number:03}" for number in range(0, 200, 2)])) as site:
+        storage, budget = Storage([site.url]), ByteBudget(10**6)
+        downloads = [Download(storage.fetch(f"{site.url}/b/{number:03}", 4), budget) for number in range(200)]
+        downloader.start(downloads)
+        assert {downloader.ended.get() for _ in downloads} == set(downloads)
+    assert [each.outcome for each in downloads[::2]] == [(b"data", "")] * 100
+    for number, each in enumerate(downloads[1::2]):
+        assert isinstance(each.outcome, NotFoundError) and f"/{2 * number + 1:03}" in str(each.outcome)
+    assert budget.used == sum(each.received for each in downloads) == 400
+
+
+def test_a_read_that_cannot_report_progress_does_not_look_idle(downloader):
+    began, proceed = threading.Event(), threading.Event()
+
+    def steps():
+        return (yield SilentRead(lambda: began.set() or proceed.wait()))
+
+    started = time.monotonic()
+    downloader.start([download := Download(steps(), None)])
+    block_until(began.is_set, "the read begins")
+    proceed.set()
+    assert downloader.ended.get().outcome is True
+    assert download.active_at >= started + 10

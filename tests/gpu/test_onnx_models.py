@@ -151,18 +151,23 @@ async def test_small_models_share_a_small_budget_and_a_full_gpu_evicts_the_idle_
         await until(lambda: served.loaded == names[1:])
 
 
-async def test_two_batches_are_in_flight(tmp_path, faults):
+@pytest.mark.parametrize("task", [Classify, Detect])
+async def test_two_batches_are_in_flight(tmp_path, faults, task):
     async with gpu_worker(tmp_path) as served:
-        name = await served.add(graphs.classifier("1, 3, 16, 16"))
+        if task is Classify:
+            name, image, label = await served.add(graphs.classifier("1, 3, 16, 16")), BLUE, 2
+        else:
+            name = await served.add(graphs.yolo("1, 3, 64, 64"), "yolo", "onnx_detector", categories=graphs.COLORS)
+            image, label = graphs.picture(green=(20, 20, 90, 80)), 1
         runner = (await served.models.load(name)).runner
         forward, both, queued = runner.forward, threading.Barrier(2), threading.Event()
         runner.forward = lambda *given: (both.wait(120), forward(*given))[1]
         served.batcher.between_batches(name, lambda: queued.wait(120))
         await until(lambda: served.batcher.running)
-        results = asyncio.create_task(served.results(Classify(str(name)), [BLUE] * 2))
+        results = asyncio.create_task(served.results(task(str(name)), [image] * 2))
         await until(lambda: served.batcher._turns._count == 2)
         queued.set()
-        assert [result.outcome.labels[0] for result in await results] == [2, 2]
+        assert [result.outcome.labels[0] for result in await results] == [label, label]
 
 
 async def test_only_fast_uses_tf32(tmp_path, faults, monkeypatch):

@@ -84,6 +84,7 @@ class _OnnxRunner(Runner[Any]):
     """What all kinds have in common. Their tensors stay on the host, also on a GPU worker."""
 
     has_process = True
+    waits_for_device = False  # a feeder thread waits for the process
     _preset: OnnxInput
 
     def __init__(self, name: ModelName, path: Path, device: torch.device, config: WorkerConfig) -> None:

@@ -20,7 +20,6 @@ import psutil
 import torch
 from PIL import Image
 
-from zoofleet._serving.server.allocator import reuse_large_blocks
 from zoofleet._values.weights import checked_spec
 from zoofleet.v1 import models_pb2
 from zoofleet.worker import WorkerConfig
@@ -83,7 +82,6 @@ def measure(folder: Path, kind: str) -> None:
 def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
     torch.set_num_threads(1)
-    reuse_large_blocks()  # as a worker does
     print("| Graph | Batch | Worker, CPU ms per image | Model's process |\n|---|--:|--:|--:|")
     with tempfile.TemporaryDirectory() as folder, torch.inference_mode():
         Path(folder, "sitecustomize.py").write_text(PROVIDER)

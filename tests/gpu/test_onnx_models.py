@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import io
 import threading
 
+import onnx
 import pytest
 import torch
 from PIL import Image
@@ -14,6 +16,8 @@ from tests.support.worker.on_gpu import serving
 from tests.support.worker.onnx_models import added, searched
 
 from zoofleet import Classify, Detect, Precision
+from zoofleet._gpu_check.onnx_provider import check_onnx_provider
+from zoofleet._serving.findings import Verdict
 from zoofleet._values.weights import checked_spec
 from zoofleet.errors import ResourceExhaustedError
 from zoofleet.v1 import models_pb2
@@ -23,6 +27,7 @@ from zoofleet.worker.runtime.cache.loading import make_runner
 from zoofleet.worker.runtime.cache.weights_cache import FILE, WeightsCache, name_of
 from zoofleet.worker.runtime.onnx import adding
 from zoofleet.worker.runtime.onnx.execution import run_batch
+from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
 from zoofleet.worker.runtime.onnx.process import ModelProcess
 from zoofleet.worker.runtime.onnx.stored import write_graph
 from zoofleet.worker.runtime.runners.plan import EXACT
@@ -99,6 +104,48 @@ def test_bytes_normalized_in_the_graph_equal_those_normalized_on_the_host(tmp_pa
     channel = 2 if bgr else 0
     assert outputs[0][1, 0].equal(table[channel][images[1][channel].int()].to(getattr(torch, kind)).float())
     assert [event["dtype"] for event in faults.events("run") if event["cuda"]] == ["uint8", "float32"]
+
+
+@pytest.mark.parametrize(("opset", "kind"), [(11, "float"), (17, "float16"), (18, "float")])
+def test_the_gpu_returns_only_the_anchors_that_reach_the_score_or_have_nan(tmp_path, faults, opset, kind):
+    body = "shape = Constant<value = int64[3] {0, 7, 9}>() y = Reshape(x, shape)"
+    model = onnx.load_from_string(graphs.model("y", body, "N, 3, 7, 3", kind))
+    model.opset_import[0].version = opset
+    write_graph(tmp_path / "model", model.SerializeToString())
+    anchors = torch.zeros(2, 7, 9)  # a box, two classes and one further value
+    anchors[:, [0, 1, 2, 3, 6]] = torch.arange(9.0)
+    anchors[0, 4, 1], anchors[1, 5, 3], anchors[1, 4, 4] = 0.75, 0.5, 0.25
+    anchors[0, 2, 6] = anchors[1, 5, 8] = torch.nan
+    process = ModelProcess("m", tmp_path / "model", GPU, WorkerConfig(threads=1), (1, 3, 7, 3), Anchors("y", 2))
+    with contextlib.closing(process):
+        assert process.is_on_gpu
+        for min_score, kept in ((None, range(9)), (0, range(9)), (0.5, [1, 3, 6, 8]), (0.6, [1, 6, 8])):
+            (found,) = process.run((2, 3, 7, 3), lambda x: x.view(2, 7, 9).copy_(anchors), ["y"], min_score=min_score)
+            torch.testing.assert_close(found, anchors[..., list(kept)], rtol=0, atol=0, equal_nan=True)
+
+
+@pytest.mark.parametrize("masks", [False, True])
+async def test_a_detector_finds_the_same_objects_as_on_a_cpu(tmp_path, faults, masks):
+    config = WorkerConfig(threads=1, weights_cache=str(tmp_path))
+    name = await added(tmp_path, config, graphs.yolo(masks=masks), "yolo", "onnx_detector", categories=graphs.COLORS)
+    red, nothing = (Image.open(io.BytesIO(graphs.picture(**boxes))) for boxes in ({"red": (25, 25, 75, 50)}, {}))
+    batches = [[(red, 0.95), (red, 0.5), (nothing, 0.5)], [(red, 0.95)]]  # a rectangle scores 0.9
+    found, anchors = {}, {}
+    for device in (GPU, CPU):
+        with contextlib.closing(make_runner(name, device, config)) as runner:
+            for batch in batches:
+                options = [runner.default_options(score_threshold=threshold) for _, threshold in batch]
+                items = [runner.prepare([image], each) for (image, _), each in zip(batch, options, strict=True)]
+                outputs = runner.forward(items, EXACT)
+                anchors.setdefault(device, []).append(outputs.tensors["first"].shape[2])
+                found.setdefault(device, []).extend(map(runner.finish, items, outputs, options))
+    assert anchors == {GPU: [2, 0], CPU: [4, 4]}
+    assert [each.boxes.tolist() for each in found[GPU]] == [[], [[25, 25, 75, 50]], [], []]
+    assert [each.to_proto() for each in found[GPU]] == [each.to_proto() for each in found[CPU]]
+
+
+def test_doctor_compares_the_provider_with_the_cpu(faults):
+    assert check_onnx_provider(GPU).verdict is Verdict.GOOD
 
 
 def test_an_unknown_error_that_only_the_gpu_gives_is_not_the_inputs_fault(tmp_path, faults):

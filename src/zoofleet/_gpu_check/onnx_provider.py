@@ -13,6 +13,7 @@ from onnx import TensorProto, helper, numpy_helper
 
 from zoofleet._serving.findings import Finding, Verdict
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
 from zoofleet.worker.runtime.onnx.process import ModelProcess
 from zoofleet.worker.runtime.onnx.stored import write_graph
 
@@ -21,29 +22,47 @@ __all__ = ["SUBJECT", "check_onnx_provider"]
 SUBJECT: Final = "ONNX models"
 
 _SHAPE: Final = (2, 3, 32, 32)
+_ANCHORS: Final = Anchors("y", 4)
 _REMEDY: Final = "pip uninstall onnxruntime onnxruntime-gpu, then pip install '.[gpu]', which needs CUDA 13"
 
 
 def check_onnx_provider(device: torch.device) -> Finding:
-    """Run a convolution and a matrix product, which need cuDNN and cuBLAS, on the device and on the CPU."""
+    """Run a convolution and a matrix product, which need cuDNN and cuBLAS, and select anchors as for a detector."""
     batch, outputs = torch.rand(_SHAPE, generator=torch.Generator().manual_seed(0), device="cpu"), []
     with tempfile.TemporaryDirectory() as folder:
         write_graph(path := Path(folder, "model"), _graph())
         for each in (device, torch.device("cpu")):
-            with contextlib.closing(ModelProcess("the test model", path, each, WorkerConfig(), _SHAPE)) as process:
+            process = ModelProcess("the test model", path, each, WorkerConfig(), _SHAPE, _ANCHORS)
+            with contextlib.closing(process):
                 if process.fallback:
                     return Finding(SUBJECT, Verdict.RISK, f"they run on the CPU: {process.fallback}", _REMEDY)
                 outputs += process.run(_SHAPE, lambda area: area.copy_(batch), ["y"])
+                if process.is_on_gpu and not _selects_anchors(process, batch, outputs[0]):
+                    return Finding(SUBJECT, Verdict.BROKEN, "the CUDA provider selects the wrong anchors of a detector")
     if not torch.allclose(outputs[0], outputs[1], rtol=1e-4):
         return Finding(SUBJECT, Verdict.BROKEN, "the results of the CUDA provider differ from the CPU's")
     return Finding(SUBJECT, Verdict.GOOD, "the results of the CUDA provider match the CPU's")
 
 
+def _selects_anchors(process: ModelProcess, batch: torch.Tensor, output: torch.Tensor) -> bool:
+    """Return whether the GPU keeps the right columns of `output`, (N, 8, A), for a score between two of them."""
+    best = output[:, 4:].amax(dim=(0, 1))
+    min_score = float(best.quantile(0.5))
+    (found,) = process.run(_SHAPE, lambda area: area.copy_(batch), ["y"], min_score=min_score)
+    expected = output[..., best >= min_score]
+    return found.shape == expected.shape and torch.allclose(found, expected, rtol=1e-4)
+
+
 def _graph() -> bytes:
     generator = np.random.default_rng(0)
-    shapes = {"kernel": (4, 3, 3, 3), "matrix": (30, 8)}
+    shapes = {"kernel": (8, 3, 3, 3), "matrix": (30, 8)}
     graph = helper.make_graph(
-        [helper.make_node("Conv", ["x", "kernel"], ["maps"]), helper.make_node("MatMul", ["maps", "matrix"], ["y"])],
+        [
+            helper.make_node("Conv", ["x", "kernel"], ["maps"]),
+            helper.make_node("MatMul", ["maps", "matrix"], ["products"]),
+            helper.make_node("Constant", [], ["shape"], value_ints=[0, 0, -1]),
+            helper.make_node("Reshape", ["products", "shape"], ["y"]),
+        ],
         "check",
         [helper.make_tensor_value_info("x", TensorProto.FLOAT, _SHAPE)],
         [helper.make_tensor_value_info("y", TensorProto.FLOAT, None)],

@@ -23,6 +23,7 @@ from zoofleet.models.ops._bytes import look_up
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.device.stacks import copy_stacks, stacks_of
 from zoofleet.worker.runtime.images.pictures import drawn_pictures
+from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
 from zoofleet.worker.runtime.onnx.inputs import OnnxInput, Placement
 from zoofleet.worker.runtime.onnx.process import ModelProcess
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState, PlanStatus
@@ -52,6 +53,7 @@ def run_batch(
     *,
     bgr: bool,
     batch_size: int,
+    min_score: float | None = None,
 ) -> list[Tensor]:
     """Run images of one size, and return the named outputs.
 
@@ -63,6 +65,7 @@ def run_batch(
         outputs: names of the graph's outputs.
         bgr: whether the model takes B, G, R.
         batch_size: the batch is padded to this size with its last image.
+        min_score: as for `ModelProcess.run`.
     """
     padded = [image if image.ndim == 4 else image[None] for image in images]
     count = sum(stack.shape[0] for stack in padded)
@@ -77,7 +80,8 @@ def run_batch(
         else:
             look_up(padded, table, torch.contiguous_format, batch)
 
-    return process.run((max(count, batch_size), *padded[0].shape[1:]), fill, outputs, table, bgr=bgr)
+    shape = (max(count, batch_size), *padded[0].shape[1:])
+    return process.run(shape, fill, outputs, table, bgr=bgr, min_score=min_score)
 
 
 class _OnnxRunner(Runner[Any]):
@@ -97,7 +101,8 @@ class _OnnxRunner(Runner[Any]):
         self._outputs = (*custom.onnx.output_names, *filter(None, [custom.onnx.embedding_name]))
         trial = (self._fixed_batch or 1, 3, *self._preset.placement(*TRIAL_SIZE[::-1]).input_size)
         self.worker_device = device
-        self.start_process = partial(ModelProcess, str(name), path, device, config, trial)
+        anchors = Anchors(self._outputs[0], len(self.categories)) if custom.onnx.outputs == "yolo" else None
+        self.start_process = partial(ModelProcess, str(name), path, device, config, trial, anchors)
         self.process = self.start_process()
         self.samples: deque[Prepared] = deque(maxlen=_SAMPLES)
         """The latest items that show something, while the plan for FAST is built. It is validated on them."""
@@ -199,23 +204,23 @@ class _OnnxRunner(Runner[Any]):
         placed = self._preset.placement(*prepared.reduced_size or size)
         return replace(placed, image_size=size) if prepared.reduced_size else placed
 
-    def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Any:
-        """Return the tensors of `output_names`, then any embedding, each (N, ...)."""
+    def outputs(self, batch: Sequence[Prepared], plan: Plan, min_score: float | None = None) -> Any:
+        """Return the tensors of `output_names`, then any embedding, each (N, ...). See `ModelProcess.run`."""
         if plan is EXACT:
             try:
-                return self._outputs_in(self.process, batch)
+                return self._outputs_in(self.process, batch, min_score)
             finally:
                 self._show_engine()
         if (fast := self._fast) is None or fast.fallback:
             raise UnavailableError(fast.fallback if fast else "its process has ended")
         try:
-            return self._outputs_in(fast, batch)
+            return self._outputs_in(fast, batch, min_score)
         except InvalidArgumentError as error:  # EXACT decides whether the input is at fault, and the plan stays
             raise FloatingPointError(str(error)) from None
 
-    def _outputs_in(self, process: ModelProcess, batch: Sequence[Prepared]) -> list[Tensor]:
+    def _outputs_in(self, process: ModelProcess, batch: Sequence[Prepared], min_score: float | None) -> list[Tensor]:
         images, bgr = stacks_of([item.inputs for item in batch]), self._preset.preprocessing.bgr
-        run = partial(run_batch, process, images, batch[0].table, self._outputs, bgr=bgr)
+        run = partial(run_batch, process, images, batch[0].table, self._outputs, bgr=bgr, min_score=min_score)
         needed = max(len(batch), self._fixed_batch)
         count = self._steady_count(images[0].shape[1:], needed) if process.is_on_gpu else needed
         try:

@@ -41,6 +41,8 @@ from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.device.devices import available_host_memory
 from zoofleet.worker.runtime.device.transfer import CPU_LANES, DeviceLostError, transfer_for
 from zoofleet.worker.runtime.onnx import process_main
+from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
+from zoofleet.worker.runtime.onnx.output_buffers import OutputBuffers
 from zoofleet.worker.runtime.onnx.process_main import AREA_BYTES, MESSAGE_BYTES, TABLE_BYTES
 from zoofleet.worker.runtime.onnx.stored import graph_offset
 from zoofleet.worker.video.memory_files import fix_size, memory_file
@@ -204,6 +206,7 @@ class ModelProcess:
         device: the worker's device.
         config: the worker's settings.
         trial: the shape of the trial batch.
+        anchors: the output that `run` can reduce on a GPU, if there is one.
         is_fast: whether to compute in TF32 on a GPU, and in OpenVINO's bfloat16 on a CPU.
 
     Attributes:
@@ -223,6 +226,7 @@ class ModelProcess:
         device: torch.device,
         config: WorkerConfig,
         trial: Sequence[int] = (),
+        anchors: Anchors | None = None,
         *,
         is_fast: bool = False,
     ) -> None:
@@ -245,8 +249,10 @@ class ModelProcess:
             "gpu": device.index or 0 if self._gpu_bytes else None,
             "gpu_bytes": 2 * size + config.onnx_gpu_bytes,
             "trial": list(trial),
+            "anchors": anchors,
             "is_fast": is_fast,
         }
+        self._buffers = OutputBuffers()
         self._activation_bytes = 0.0  # per input value
         self._most_values = math.prod(trial)
         self._turns = threading.Condition()
@@ -277,8 +283,8 @@ class ModelProcess:
 
     @property
     def host_bytes(self) -> int:
-        """The resident memory of the process after its last run."""
-        return self._child.memory_bytes
+        """The resident memory of the process after its last run, and the buffers that are kept for its outputs."""
+        return self._child.memory_bytes + self._buffers.idle_bytes
 
     @property
     def device_bytes(self) -> int:
@@ -301,6 +307,7 @@ class ModelProcess:
         table: Tensor | None = None,
         *,
         bgr: bool = False,
+        min_score: float | None = None,
     ) -> list[Tensor]:
         """Run one batch, and return the named outputs as float32.
 
@@ -311,6 +318,7 @@ class ModelProcess:
             outputs: names of the graph's outputs.
             table: the value of each byte of each channel, float32 (3, 256).
             bgr: whether the model takes those values in B, G, R order.
+            min_score: if given, a GPU leaves out the `anchors` that score less in all images.
 
         Raises:
             InvalidArgumentError: the model fails on this input.
@@ -323,7 +331,8 @@ class ModelProcess:
         if 4 * math.prod(shape) > AREA_BYTES:
             raise ResourceExhaustedError(f"an input of {tuple(shape)} for {self._name}; accepted: at most 1 GiB")
         limit = time.monotonic() + 0.9 * self._config.hang_timeout  # the worker must never take this for a hung device
-        attempt = functools.partial(self._attempt, {"shape": shape, "outputs": outputs, "bgr": bgr}, fill, table, limit)
+        request = {"shape": shape, "outputs": outputs, "bgr": bgr, "min_score": min_score}
+        attempt = functools.partial(self._attempt, request, fill, table, limit)
         try:
             try:
                 with self._turn(limit, is_exclusive=self._is_serial) as index:
@@ -392,7 +401,8 @@ class ModelProcess:
         self._slowest = max(self._slowest, (time.monotonic() - began) / values)
         self._most_values = max(self._most_values, values)
         self._last_run.seconds = answer["seconds"]
-        return [channel.view(*output).to(torch.float32, copy=True) for output in answer["outputs"]]
+        views = [channel.view(*output) for output in answer["outputs"]]
+        return [self._buffers.copy_of(each) if self._gpu_bytes else each.to(torch.float32, copy=True) for each in views]
 
     def _running_child(self, limit: float) -> _Child:
         with self._starting:

@@ -20,6 +20,7 @@ from typing import Any, Final
 import numpy as np
 import psutil
 
+from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
 from zoofleet.worker.runtime.onnx.sessions import (
     CUDA,
     CpuSession,
@@ -55,8 +56,9 @@ def _open(settings: dict[str, Any], report: dict[str, Any]) -> Session:
         report["fallback"] = "this ONNX Runtime has no CUDA provider; install the extra `gpu`"
         return CpuSession(graph, threads)
     session, trial = None, np.zeros(settings["trial"], np.float32)
+    anchors = Anchors(*settings["anchors"]) if settings["anchors"] else None
     try:
-        session = CudaSession(graph, threads, settings["gpu"], settings["gpu_bytes"], tf32=settings["is_fast"])
+        session = CudaSession(graph, threads, settings["gpu"], settings["gpu_bytes"], anchors, tf32=settings["is_fast"])
         if not session.has_provider:
             report["fallback"] = "the CUDA provider cannot load CUDA or cuDNN"
             return CpuSession(graph, threads)
@@ -86,11 +88,14 @@ def _runs(session: CpuSession, images: np.ndarray) -> bool:
 
 def _run(session: Session, area: mmap.mmap, request: dict[str, Any]) -> dict[str, Any]:
     (count, _, height, width), began = request["shape"], session.clock()
-    if request["is_bytes"] and isinstance(session, CudaSession):
-        images = np.ndarray((count, height, width, 3), np.uint8, area, TABLE_BYTES)
-        outputs = session.run(images, request["outputs"], np.ndarray(768, np.float32, area), bgr=request["bgr"])
+    images, table = np.ndarray(request["shape"], session.dtype, area), None
+    if isinstance(session, CudaSession):
+        if request["is_bytes"]:
+            images = np.ndarray((count, height, width, 3), np.uint8, area, TABLE_BYTES)
+            table = np.ndarray(768, np.float32, area)
+        outputs = session.run(images, request["outputs"], table, bgr=request["bgr"], min_score=request["min_score"])
     else:
-        outputs = session.run(np.ndarray(request["shape"], session.dtype, area), request["outputs"])
+        outputs = session.run(images, request["outputs"])
     seconds = session.clock() - began
     if not all(isinstance(output, np.ndarray) and output.dtype.kind in "biuf" for output in outputs):
         raise TypeError("an output is not a tensor of numbers")

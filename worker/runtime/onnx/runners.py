@@ -89,7 +89,8 @@ class _Detector(_OnnxRunner, _DetectRunner):
         return replace(super()._of_image(picture, options, table), limits=self._limits(options))
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
-        return Stacked(dict(zip(("first", "second"), self.outputs(batch, plan), strict=False)))
+        outputs = self.outputs(batch, plan, min(item.limits.score_threshold for item in batch))
+        return Stacked(dict(zip(("first", "second"), outputs, strict=False)))
 
     def finish(self, prepared: Prepared, raw: Raw, options: Any) -> Outcome:
         outputs = Stacked({name: values[None] for name, values in raw.items()})

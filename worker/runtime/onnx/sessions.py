@@ -5,6 +5,7 @@ Shapes: N images of h x w pixels.
 
 from __future__ import annotations
 
+import math
 import re
 import threading
 import time
@@ -14,6 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from zoofleet.worker.runtime.device.openvino_cpu import CompiledGraph
+from zoofleet.worker.runtime.onnx.gpu_graph import CANDIDATES, PREFIX, Anchors, extended
 from zoofleet.worker.runtime.onnx.yolo_softmax import expand_softmax
 
 __all__ = ["CUDA", "CpuSession", "CudaSession", "OpenVinoSession", "Session", "cause_of", "is_unsupported"]
@@ -33,24 +35,6 @@ _GPU_CAUSES: Final = {
 _UNSUPPORTED: Final = re.compile(
     "no kernel image|NOT_(IMPLEMENTED|SUPPORTED)|(ARCH|VERSION)_MISMATCH|LOADING_FAILED|is insufficient|PTX|stub lib"
 )
-
-_BYTES_INPUT: Final = """<ir_version: 8, opset_import: ["": 13]>
-g (uint8[{p}n, {h}, {w}, 3] {p}bytes, float[{p}m, 3, {h}, {w}] {p}floats, float[768] {p}table, int64[3] {p}order)
-=> (float[] x) {{
-    {p}planes = Transpose<perm = [0, 3, 1, 2]>({p}bytes)
-    {p}levels = Cast<to = 6>({p}planes)
-    {p}rows = Constant<value = int32[3, 1, 1] {{0, 256, 512}}>()
-    {p}places = Add({p}levels, {p}rows)
-    {p}rgb = Gather({p}table, {p}places)
-    {p}ordered = Gather<axis = 1>({p}rgb, {p}order)
-    {p}both = Concat<axis = 0>({p}ordered, {p}floats)
-    {p}channels = Constant<value = int64[{count}] {{{channels}}}>()
-    {p}taken = Gather<axis = 1>({p}both, {p}channels)
-    x = Cast<to = {kind}>({p}taken)
-}}"""
-"""What a GPU runs before the model. A batch comes as bytes or, if a client has preprocessed it, as floats."""
-
-_PREFIX: Final = "zoofleet_input_"
 
 
 def cause_of(error: Exception, *, is_on_gpu: bool) -> str:
@@ -124,6 +108,7 @@ class CudaSession:
         threads: CPU threads for the operators that the provider lacks.
         gpu: the GPU's index.
         limit: maximum bytes of its memory for weights and activations.
+        anchors: the output that `run` can reduce on the GPU, if there is one.
         tf32: whether float32 may be multiplied in TF32.
 
     Attributes:
@@ -133,29 +118,45 @@ class CudaSession:
     dtype = "float32"
     clock = staticmethod(time.perf_counter)
 
-    def __init__(self, graph: bytes, threads: int, gpu: int, limit: int, *, tf32: bool) -> None:
+    def __init__(
+        self, graph: bytes, threads: int, gpu: int, limit: int, anchors: Anchors | None, *, tf32: bool
+    ) -> None:
         import onnxruntime
 
         options = {"device_id": gpu, "gpu_mem_limit": limit, "arena_extend_strategy": "kSameAsRequested"}
         options |= {"use_tf32": int(tf32), "cudnn_conv_algo_search": "HEURISTIC"}  # no search for each new shape
         onnxruntime.preload_dlls()  # finds the libraries that were installed with torch
-        self._session = _session(_taking_bytes(graph), threads, (CUDA, options))
+        self._session = _session(extended(graph, anchors), threads, (CUDA, options))
+        self._anchors = anchors
         self.has_provider = CUDA in self._session.get_providers()
         self._shrinking = onnxruntime.RunOptions()
         self._shrinking.add_run_config_entry("memory.enable_memory_arena_shrinkage", f"gpu:{gpu}")
         self._lock = threading.Lock()  # two runs at once would need twice the memory
 
     def run(
-        self, images: np.ndarray, names: Sequence[str] | None, table: np.ndarray | None = None, *, bgr: bool = False
+        self,
+        images: np.ndarray,
+        names: Sequence[str] | None,
+        table: np.ndarray | None = None,
+        *,
+        bgr: bool = False,
+        min_score: float | None = None,
     ) -> list[Any]:
-        """Return the named outputs for floats (N, 3, h, w), or for bytes (N, h, w, 3) and their values (768,)."""
+        """Return the named outputs for floats (N, 3, h, w), or for bytes (N, h, w, 3) and their values (768,).
+
+        With `min_score`, the anchors that score less in all images are left out.
+        """
         if table is None:
             feed = {"floats": images, "bytes": np.empty((0, *images.shape[2:], 3), np.uint8)}
         else:
             feed = {"bytes": images, "floats": np.empty((0, 3, *images.shape[1:3]), np.float32)}
         feed["table"] = np.zeros(768, np.float32) if table is None else table
         feed["order"] = np.array([2, 1, 0] if bgr else [0, 1, 2], np.int64)
-        feed = {_PREFIX + name: value for name, value in feed.items()}
+        if self._anchors:
+            feed["min_score"] = np.array([math.inf if min_score is None else min_score], np.float32)
+            if names and min_score is not None:
+                names = [CANDIDATES if name == self._anchors.name else name for name in names]
+        feed = {PREFIX + name: value for name, value in feed.items()}
         with self._lock:
             try:
                 return list(self._session.run(names, feed))
@@ -173,24 +174,3 @@ class CudaSession:
 
 
 Session = CpuSession | OpenVinoSession | CudaSession
-
-
-def _taking_bytes(file: bytes) -> bytes:
-    """Return an ONNX file whose input is that of `_BYTES_INPUT`."""
-    import onnx.parser
-
-    model = onnx.load_from_string(file)
-    graph, weights = model.graph, {each.name for each in model.graph.initializer}
-    (given,) = (each for each in graph.input if each.name not in weights)
-    _, channels, height, width = (axis.dim_value for axis in given.type.tensor_type.shape.dim)
-    sizes = {"h": height if height > 0 else f"{_PREFIX}h", "w": width if width > 0 else f"{_PREFIX}w"}
-    taken = {"count": 1, "channels": "0"} if channels == 1 else {"count": 3, "channels": "0, 1, 2"}
-    text = _BYTES_INPUT.format(p=_PREFIX, kind=given.type.tensor_type.elem_type, **sizes, **taken)
-    first = onnx.parser.parse_model(text).graph
-    first.node[-1].output[0] = given.name
-    for index, node in enumerate(first.node):
-        graph.node.insert(index, node)
-    graph.value_info.append(given)  # its fixed lengths let ONNX Runtime simplify the graph
-    graph.input.remove(given)
-    graph.input.extend(first.input)
-    return bytes(model.SerializeToString())

@@ -29,6 +29,7 @@ OLD_DRIVER = "update the NVIDIA driver to version 580 or newer, or install a tor
     ("fault", "remedy"),
     [
         ({"driver_version": 12040}, OLD_DRIVER),
+        ({"driver_version": 12040}, "torch 2.14 with CUDA 12.6"),
         ({"capability": (7, 0)}, "install a torch wheel for an older CUDA"),
         ({"capacity": 0}, "stop the processes"),
     ],

@@ -139,12 +139,17 @@ def _synchronize(device=None):
 
 
 class _Event:
+    def __init__(self, blocking=False):
+        self._is_blocking = blocking
+
     def record(self, stream=None):
         self._stream = stream or current_stream()
         self._place = self._stream.issued
 
     def synchronize(self):
         use(self._stream.index)
+        if not self._is_blocking:
+            gpu.hazards["spins while it waits for an event", site()] += 1
         if self._stream.done < self._place:
             wait(self._stream, "Event.synchronize", until=self._place)
 

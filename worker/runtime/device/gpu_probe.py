@@ -24,6 +24,7 @@ _MIN_DRIVERS: Final = {12: 525, 13: 580}
 """The oldest NVIDIA driver for each major version of CUDA, from the CUDA Toolkit release notes."""
 
 _WHEELS: Final = "https://pytorch.org"
+_CUDA_12_WHEELS: Final = f"the last is torch 2.14 with CUDA 12.6: {_WHEELS}/get-started/previous-versions"
 
 
 def gpu_count() -> int:
@@ -75,7 +76,9 @@ def _cannot_start(error: Exception) -> Finding:
     if driver[0] >= needed:
         return _broken(f"CUDA cannot start: {_first_line(error)}", "check nvidia-smi and CUDA_VISIBLE_DEVICES")
     remedy = f"update the NVIDIA driver to {update}"
-    if driver[0] in _MIN_DRIVERS:
+    if driver[0] == 12:
+        remedy += f", or install a torch wheel for CUDA 12; {_CUDA_12_WHEELS}"
+    elif driver[0] in _MIN_DRIVERS:
         remedy += f", or install a torch wheel for CUDA {driver[0]}: {_WHEELS}"
     return _broken(f"the NVIDIA driver supports CUDA {driver[0]}.{driver[1]}, which is too old for {_torch()}", remedy)
 
@@ -86,7 +89,9 @@ def _run_operator(index: int) -> Finding:
     oldest = min(map(int, re.findall(r"(?:sm|compute)_(\d+)", " ".join(torch.cuda.get_arch_list()))), default=0)
     if 10 * major + minor < oldest:
         text = f"{gpu} is too old for {_torch()}, which needs {oldest / 10} or newer"
-        return _broken(text, f"install a torch wheel for an older CUDA that supports it: {_WHEELS}")
+        return _broken(
+            text, f"install a torch wheel for an older CUDA that supports it; for CUDA 12, {_CUDA_12_WHEELS}"
+        )
     torch.ones(2, device=torch.device("cuda", index)).sum().item()
     driver = ".".join(map(str, driver_version() or ("unknown",)))
     return Finding("CUDA", Verdict.GOOD, f"{gpu} works with {_torch()}; the driver supports CUDA {driver}")

@@ -248,7 +248,8 @@ class CudaTransfer(SlabTransfer):
 
     def record(self) -> Event:
         """Return the event that all that was given to the device so far is done."""
-        event: Any = torch.cuda.Event()  # type: ignore[no-untyped-call]  # torch has no types for it
+        # A thread spins on a core while it waits for an event that is not blocking.
+        event: Any = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]  # torch has no types for it
         event.record(torch.cuda.current_stream(self._device))
         done: Event = event
         return done

@@ -25,6 +25,14 @@ def test_only_workers_that_can_run_the_models_count(capsys):
     assert capsys.readouterr() == ("", f"Device: {GPU} (2 workers), cpu\n")
 
 
+@pytest.mark.parametrize(("device", "count"), [(GPU, 1), ("cpu", 0)])
+def test_fast_is_suggested_once_for_a_gpu(device, count, capsys):
+    report = DeviceReport(["resnet50"], suggests_fast=True)
+    for _ in range(2):
+        report.update(fleet({"device": device}))
+    assert capsys.readouterr().err.count("--precision fast") == count
+
+
 def falling_back(model):
     plan = {"name": "ONNX Runtime CPU fallback", "message": "no CUDA provider", "state": 2, "precision": 1}
     return {"status": {"loaded_models": [{"model": model, "plans": [plan]}]}}

@@ -45,7 +45,7 @@ def test_all_checks_pass_and_are_in_the_report(tmp_path):
     subjects = [line.partition("] GOOD ")[2].partition(":")[0] for line in lines]
     tasks = ["classify", "segment", "detect", "classify clip", "estimate flow"]
     assert subjects == ["machine", "CUDA", "kernels", *tasks, "eviction", "full device", "throughput"], report
-    assert run.stdout.count("images/s") == 3
+    assert run.stdout.count("images/s") == 3 and "with TF32 convolutions" in report
 
 
 @pytest.mark.parametrize(

@@ -166,6 +166,7 @@ def test_submit_names_the_gpu_and_the_fallback_of_its_model(cluster, tmp_path):
     with cluster.faults("no_cudnn"):
         run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=True)
     assert "Device: cuda:0 [" in run.stderr and "Device" not in run.stdout
+    assert "--precision fast is usually faster" in run.stderr
     assert run.stderr.count(f"warning: {model} runs on the CPU: the CUDA provider failed") == 1
 
 

@@ -173,10 +173,11 @@ async def _full_device(device: torch.device, image: bytes) -> tuple[Verdict, str
 
 async def _throughput(device: torch.device, image: bytes) -> tuple[Verdict, str]:
     with tempfile.TemporaryDirectory() as folder:
-        size, bare = await asyncio.to_thread(_bare_rate, device)
+        size, bare, with_tf32 = await asyncio.to_thread(_bare_rates, device)
         async with _serving(device, batch_sizes={"classify": size}, plan_cache=folder) as served:
             measure = partial(_worker_rate, served.worker.address, size, Path(folder, "bench.json"))
-            text = f"{_TIMED} in batches of up to {size}: bare float32 model {bare:.1f} images/s; "
+            text = f"{_TIMED} in batches of up to {size}: bare float32 model {bare:.1f} images/s, "
+            text += f"or {with_tf32:.1f} with TF32 convolutions, which torch uses by default; "
             text += f"worker with 500x375 JPEGs, EXACT {await measure('exact')}; "
             await served.outcome(Classify(_TIMED, precision=Precision.FAST), image)
             deadline = time.monotonic() + _SEARCH_SECONDS
@@ -191,8 +192,8 @@ async def _throughput(device: torch.device, image: bytes) -> tuple[Verdict, str]
 
 
 @torch.inference_mode()
-def _bare_rate(device: torch.device) -> tuple[int, float]:
-    """Return a batch size, and the images per second of the model alone on inputs that are already on the device."""
+def _bare_rates(device: torch.device) -> tuple[int, float, float]:
+    """Return a batch size, and the model's images per second on inputs on the device, without and with TF32."""
     torch.cuda.set_device(device)
     torch.backends.cudnn.allow_tf32 = False  # as in EXACT
     model = get_model(ModelName.parse(_TIMED).builder).eval().to(device)
@@ -210,7 +211,12 @@ def _bare_rate(device: torch.device) -> tuple[int, float]:
     size, most = 1, WorkerConfig(device=str(device)).batch_size("classify")
     while size < most and seconds(size, 1) < _BATCH_SECONDS:
         size *= 2
-    return size, size / seconds(size, 8)
+    exact = size / seconds(size, 8)
+    torch.backends.cudnn.allow_tf32 = True
+    try:
+        return size, exact, size / seconds(size, 8)
+    finally:
+        torch.backends.cudnn.allow_tf32 = False
 
 
 async def _worker_rate(address: str, batch_size: int, file: Path, precision: str) -> str:

@@ -110,7 +110,13 @@ class Cluster:
         # Without retries, because direct calls also work while Redis, and thus the list of workers, is unavailable.
         return reporting_devices(
             self.connect if self._client else lambda: Client(address, retry_timeout=0),
-            DeviceReport(models_of(tasks), pool=self._pool, tenant=self.tenant, decodes_video=decodes_video),
+            DeviceReport(
+                models_of(tasks),
+                pool=self._pool,
+                tenant=self.tenant,
+                decodes_video=decodes_video,
+                suggests_fast=all(task.precision is None for task in tasks),
+            ),
         )
 
     def keep_jobs(self) -> None:

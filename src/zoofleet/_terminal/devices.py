@@ -23,6 +23,7 @@ _ONNX_FALLBACK: Final = "ONNX Runtime CPU fallback"
 _KERNEL_FALLBACK: Final = "CPU, with copies: "
 
 _INSTALL_GPU: Final = "run pip uninstall onnxruntime onnxruntime-gpu, then pip install '.[gpu]', which needs CUDA 13"
+_TRY_FAST: Final = "Exact precision does not use a GPU's tensor cores; --precision fast is usually faster."
 
 
 @contextmanager
@@ -50,14 +51,26 @@ def reporting_devices(connect: Callable[[], AbstractContextManager[Client]], rep
 
 
 class DeviceReport:
-    """Prints the devices of the workers that can run some models, and each of their fallbacks once."""
+    """Prints the devices of the workers that can run some models, and each of their fallbacks once.
 
-    def __init__(self, models: Sequence[str], *, pool: str = "", tenant: str = "", decodes_video: bool = False) -> None:
+    With `suggests_fast`, which is for tasks that leave the precision open, a GPU is followed by a note on FAST.
+    """
+
+    def __init__(
+        self,
+        models: Sequence[str],
+        *,
+        pool: str = "",
+        tenant: str = "",
+        decodes_video: bool = False,
+        suggests_fast: bool = False,
+    ) -> None:
         self._models = models
         self._builders = {model.partition("@")[0].lower() for model in models}
         self._pool = pool
         self._tenant = tenant
         self._decodes_video = decodes_video
+        self._suggests_fast = suggests_fast
         self._has_named = False
         self._warned: set[str] = set()
 
@@ -74,6 +87,9 @@ class DeviceReport:
             return True
         counts = Counter(worker.device for worker in workers)
         self._name(", ".join(name + (f" ({count} workers)" if count > 1 else "") for name, count in counts.items()))
+        if self._suggests_fast and any(name.startswith("cuda") for name in counts):
+            self._suggests_fast = False
+            stderr().print(f"[dim]{_TRY_FAST}[/]", soft_wrap=True)
         for text in (*self._worker_fallbacks(workers), *self._model_fallbacks(client, workers)):
             if text not in self._warned:
                 self._warned.add(text)

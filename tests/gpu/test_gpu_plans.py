@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 
 import numpy as np
@@ -13,10 +14,14 @@ from tests.support.waiting import until
 from tests.support.worker.on_gpu import PICTURE, picture, serving
 
 from zoofleet import Classify, Precision
-from zoofleet.worker.plans import planner
+from zoofleet._catalog import ModelName
+from zoofleet.errors import InternalError
+from zoofleet.worker.plans import planner, search_process
 from zoofleet.worker.plans.assembly import Part, assemble
 from zoofleet.worker.plans.candidates import ladder
-from zoofleet.worker.plans.trial import Trial, best_of
+from zoofleet.worker.plans.pauses import timed_count
+from zoofleet.worker.plans.search_client import SearchProcesses
+from zoofleet.worker.plans.trial import Request, Trial, best_of
 from zoofleet.worker.runtime.runners.plan import Plan, PlanState, PlanStatus
 
 MODEL = "shufflenet_v2_x0_5@random"
@@ -65,6 +70,53 @@ async def test_a_search_that_ran_out_of_memory_is_repeated_and_times_full_batche
     assert {trial["name"]: trial["is_valid"] for trial in trials} == dict.fromkeys(RUNGS, True), trials
     assert len(pauses) >= 2 * len(RUNGS)
     assert list(gpu.contexts) == [1]
+
+
+@pytest.mark.slow
+async def test_a_search_gets_half_of_what_the_workers_share_leaves(gpu, tmp_path, monkeypatch):
+    requests = []
+
+    def refuse(self, request, folder, log):
+        requests.append(request)
+        raise InternalError("not started")
+
+    monkeypatch.setattr(SearchProcesses, "_child_of", refuse)
+    gpu.capacity = 4 * 10**9
+    async with serving(plan_cache=str(tmp_path), device_sharers=4) as served:
+        await served.outcome(FAST)
+        await until(lambda: requests)
+    weights = 4 * ModelName.parse(MODEL).info.num_params
+    assert requests[0].gpu_bytes == pytest.approx((850e6 - weights + 3 * weights) / 2, abs=5e6)
+
+
+@pytest.mark.slow
+def test_a_search_stays_within_its_memory_and_returns_it(gpu, tmp_path, monkeypatch):
+    limit, reports, timed, seconds = 60_000_000, [], [], search_process._Builder._seconds
+
+    def noted(self, batch, plan):
+        timed.append(len(batch))
+        return seconds(self, batch, plan)
+
+    monkeypatch.setattr(search_process._Builder, "_seconds", noted)
+    monkeypatch.setattr(search_process, "_ROUNDS", 1)
+    monkeypatch.setattr("zoofleet.worker.plans.pauses._BATCH_SECONDS", math.inf)
+    request = Request(MODEL, (), "cuda:1", 1, str(tmp_path), ("TF32",), batch_size=64, is_urgent=True, gpu_bytes=limit)
+    search_process._climb(request, reports.append)
+    assert reports[-1]["is_valid"], reports
+    assert gpu.fractions[1] * gpu.capacity == pytest.approx(limit)
+    assert 1 < max(timed) < 64 and gpu.reserved[1] < gpu.peak[1] / 2
+
+
+@pytest.mark.parametrize(
+    ("item_seconds", "fitting", "expected"), [(0.001, 64, 24), (0.038, 64, 8), (3.0, 64, 1), (0.001, 7, 4)]
+)
+def test_the_timed_batch_fits_into_a_pause_and_into_memory(item_seconds, fitting, expected):
+    def seconds(count):
+        if count > fitting:
+            raise torch.OutOfMemoryError
+        return count * item_seconds
+
+    assert timed_count(seconds, 24) == expected
 
 
 @pytest.mark.parametrize(("is_on_gpu", "expected"), [(True, "eager float16"), (False, "TF32")])

@@ -26,7 +26,7 @@ from zoofleet.worker.plans import onnx_plan
 from zoofleet.worker.runtime.cache.loading import make_runner
 from zoofleet.worker.runtime.cache.weights_cache import FILE, WeightsCache, name_of
 from zoofleet.worker.runtime.onnx import adding
-from zoofleet.worker.runtime.onnx.execution import run_batch
+from zoofleet.worker.runtime.onnx.execution import _OnnxRunner, run_batch
 from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
 from zoofleet.worker.runtime.onnx.process import ModelProcess
 from zoofleet.worker.runtime.onnx.stored import write_graph
@@ -228,3 +228,20 @@ async def test_only_fast_uses_tf32(tmp_path, faults, monkeypatch):
             (result,) = await served.results(Classify(name, precision=precision), [BLUE])
             assert (result.outcome.labels[0], result.precision) == (2, f"PRECISION_{precision.name}")
             assert has_tf32[faults.events("run")[-1]["pid"]] == (precision is Precision.FAST)
+
+
+async def test_tf32_is_timed_on_a_batch_while_the_worker_pauses(tmp_path, faults, monkeypatch):
+    timed, image_seconds = [], _OnnxRunner.image_seconds
+
+    def gains_only_on_batches(runner, process, item, count):
+        image_seconds(runner, process, item, count)
+        timed.append((threading.current_thread().name, faults.batches()[-1]))
+        return (0.01 + 0.001 * (count - 1) * (2 if process is runner.process else 1)) / count
+
+    monkeypatch.setattr(_OnnxRunner, "image_seconds", gains_only_on_batches)
+    async with gpu_worker(tmp_path) as served:
+        name = str(await served.add(graphs.classifier()))
+        status = (await searched(served, Classify(name, precision=Precision.FAST), BLUE)).plans[()]
+    assert status.plan.name == "ONNX Runtime CUDA TF32"
+    assert (status.exact_milliseconds, status.milliseconds) == pytest.approx((24 / 8, 17 / 8))
+    assert {thread for thread, _ in timed} == {"device"} and timed[-1][1] == 8

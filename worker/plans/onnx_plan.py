@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import cycle, islice
 from typing import Final
 
@@ -27,16 +28,25 @@ from zoofleet.worker.plans.deviation import (
     same_signs,
     similarity,
 )
+from zoofleet.worker.plans.pauses import timed_count
+from zoofleet.worker.plans.search_client import Serving
 from zoofleet.worker.runtime.device.openvino_cpu import GROUP
 from zoofleet.worker.runtime.images.pictures import drawn_pictures
 from zoofleet.worker.runtime.onnx.execution import TRIAL_SIZE, _OnnxRunner
+from zoofleet.worker.runtime.onnx.process import ModelProcess
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState
 from zoofleet.worker.runtime.runners.runner import Prepared
 
 __all__ = ["build", "candidate"]
 
 _MIN_SECONDS: Final = 0.002
-"""A model that is faster than this gains less than a second process costs."""
+"""A model whose timed batch is faster than this gains less than a second process costs."""
+
+_GPU_BATCH: Final = 8
+"""Maximum images of the timed batch on a GPU, where one image only measures kernel launches. Both processes keep its
+memory, so it is not the worker's largest."""
+
+_GPU_ROUNDS: Final = 3
 
 _CLEARLY_FASTER: Final = 0.95
 _MIN_VALUE_COSINE: Final = 0.998
@@ -58,13 +68,14 @@ def candidate(runner: _OnnxRunner) -> Plan | None:
 
 
 @torch.inference_mode()
-def build(runner: _OnnxRunner, plan: Plan, capacity: Callable[[], int]) -> None:
+def build(runner: _OnnxRunner, plan: Plan, capacity: Callable[[], int], serving: Serving | None) -> None:
     """Start, validate and measure a plan, and let it serve if it is better. Otherwise its status says why not.
 
     Args:
         runner: the model.
         plan: what `candidate` returned.
         capacity: returns the bytes that the memory budget leaves.
+        serving: on a GPU, pauses while the processes are timed.
 
     Raises:
         ZoofleetError: the plan cannot be started or run. The caller must end it with `serve_fast`.
@@ -72,8 +83,10 @@ def build(runner: _OnnxRunner, plan: Plan, capacity: Callable[[], int]) -> None:
     first, second = islice(drawn_pictures(1, TRIAL_SIZE), 2)
     saturated = first.point(lambda level: min(max(4 * level - 384, 0), 255))  # rounding may overflow at the extremes
     drawn = [runner.prepare([picture], runner.default_options()) for picture in (saturated, second)]
-    runner.outputs(drawn[:1], EXACT)
-    if runner.process.cpu_seconds < _MIN_SECONDS:
+    on_gpu = None if serving is None else _GpuTimer(runner, serving, drawn[1])
+    if on_gpu is None:
+        runner.outputs(drawn[:1], EXACT)
+    if (on_gpu.batch_seconds if on_gpu else runner.process.cpu_seconds) < _MIN_SECONDS:
         runner.serve_fast(None, message=f"the model is too small to gain from {plan.name}")
         return
     _check_capacity(plan, capacity() - runner.process_bytes // 2)  # the least that it takes
@@ -99,12 +112,45 @@ def build(runner: _OnnxRunner, plan: Plan, capacity: Callable[[], int]) -> None:
     except FloatingPointError as error:
         runner.serve_fast(None, message=f"{plan.name} is outside the tolerance of EXACT: {error}")
         return
-    exact_ms, fast_ms = map(min, zip(*times, strict=True))
+    exact_ms, fast_ms = map(min, zip(*(on_gpu.rounds(fast) if on_gpu else times), strict=True))
     if fast_ms > _CLEARLY_FASTER * exact_ms:
         runner.serve_fast(None, message=f"{plan.name} is no faster: {fast_ms:.1f} ms instead of {exact_ms:.1f} ms")
     else:
         _check_capacity(plan, capacity())  # the process already counts
         runner.serve_fast(fast, plan=plan, milliseconds=fast_ms, exact_milliseconds=exact_ms, deviation=1 - least)
+
+
+class _GpuTimer:
+    """Times a model's processes on a batch of copies of one item, while the worker runs no batch.
+
+    Attributes:
+        batch_seconds: the time of that batch by EXACT.
+    """
+
+    def __init__(self, runner: _OnnxRunner, serving: Serving, item: Prepared) -> None:
+        self._runner = runner
+        self._serving = serving
+        self._item = item
+        exact = partial(self._image_seconds, runner.process)
+        self._count = timed_count(lambda count: count * exact(count), min(_GPU_BATCH, item.max_batch))
+        self.batch_seconds = self._count * exact(self._count)
+
+    def rounds(self, fast: ModelProcess) -> list[tuple[float, float]]:
+        """Return the milliseconds per image of EXACT and of `fast`, measured in turns."""
+        exact, count = self._runner.process, self._count
+        return [
+            (1e3 * self._image_seconds(exact, count), 1e3 * self._image_seconds(fast, count))
+            for _ in range(_GPU_ROUNDS)
+        ]
+
+    def _image_seconds(self, process: ModelProcess, count: int) -> float:
+        times: list[float] = []
+
+        def run_twice() -> None:  # after the worker's batches of other shapes, cuDNN plans again in the first run
+            times.extend(self._runner.image_seconds(process, self._item, count) for _ in range(2))
+
+        self._serving.between_batches(self._runner.name, run_twice).result()
+        return times[-1]
 
 
 def _check_capacity(plan: Plan, left: int) -> None:

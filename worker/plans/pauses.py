@@ -1,4 +1,4 @@
-"""Lets the search process time plans on a GPU while the worker runs no batch on it."""
+"""Lets plans be timed on a GPU while the worker runs no batch on it."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from typing import Final
 
-from zoofleet.errors import UnavailableError
+from zoofleet.errors import ResourceExhaustedError, UnavailableError
+from zoofleet.worker.runtime.device.memory import is_out_of_memory
 
-__all__ = ["granting", "paused"]
+__all__ = ["granting", "paused", "timed_count"]
 
 _ASK: Final = b"?"
 _GRANT: Final = b"!"
@@ -19,6 +20,28 @@ _DONE: Final = b"."
 
 _MAX_SECONDS: Final = 2.0
 """Longest pause. After it the worker resumes, even if the measurement has not ended."""
+
+_BATCH_SECONDS: Final = _MAX_SECONDS / 4
+"""The time of a batch by EXACT that leaves the rest of a pause to a slower plan."""
+
+
+def timed_count(seconds: Callable[[int], float], most: int) -> int:
+    """Return the size of the batch to time plans on: it doubles from 1 while it fits into a pause and into memory.
+
+    Args:
+        seconds: runs a batch of so many items by EXACT, and returns its time.
+        most: the maximum size.
+    """
+    count, last = 1, seconds(1)
+    while count < most and 2 * last <= _BATCH_SECONDS:
+        larger = min(2 * count, most)
+        try:
+            count, last = larger, seconds(larger)
+        except Exception as error:
+            if not (is_out_of_memory(error) or isinstance(error, ResourceExhaustedError)):
+                raise
+            break
+    return count
 
 
 @contextlib.contextmanager

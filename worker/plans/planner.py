@@ -45,8 +45,7 @@ from zoofleet.worker.plans.search_client import MODEL_COPIES, SearchProcesses, S
 from zoofleet.worker.plans.trial import Request, Trial, best_of, float32_name
 from zoofleet.worker.runtime.cache import loading
 from zoofleet.worker.runtime.cache.weights_cache import PLANS, WeightsCache
-from zoofleet.worker.runtime.device.devices import free_memory
-from zoofleet.worker.runtime.device.memory import is_out_of_memory, release_memory
+from zoofleet.worker.runtime.device.memory import is_out_of_memory, release_memory, spare_memory
 from zoofleet.worker.runtime.device.openvino_cpu import installed_version
 from zoofleet.worker.runtime.device.transfer import transfer_for
 from zoofleet.worker.runtime.onnx.execution import _OnnxRunner
@@ -300,7 +299,7 @@ class Planner:
 
     def _serve_onnx(self, plan: Plan, retries: int, runner: _OnnxRunner) -> None:
         try:
-            onnx_plan.build(runner, plan, lambda: self._idle_capacity(runner.name))
+            onnx_plan.build(runner, plan, lambda: self._idle_capacity(runner.name), self._serving)
             self._on_ready()
         except Exception as error:  # noqa: BLE001 - whatever it is, EXACT serves
             known = error if isinstance(error, ZoofleetError) else fault("the search for a plan")
@@ -361,7 +360,7 @@ class Planner:
         if self._serving is not None:
             release_memory(runner.device)
             needed = _CONTEXT_BYTES + MODEL_COPIES * loading.memory_bytes(runner)
-            while free_memory(runner.device) < needed and self._serving.evict_idle(runner.name):
+            while spare_memory(runner.device) < needed and self._serving.evict_idle(runner.name):
                 pass
 
     def _cache_of(self, model: ModelName) -> PlanCache:

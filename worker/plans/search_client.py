@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import psutil
+import torch
 
 from zoofleet import _launcher
 from zoofleet._catalog import ModelName
@@ -27,6 +28,7 @@ from zoofleet.errors import (
 from zoofleet.worker.plans import pauses
 from zoofleet.worker.plans.trial import START, Request, Trial
 from zoofleet.worker.runtime.children import child_memory
+from zoofleet.worker.runtime.device.memory import spare_memory
 
 __all__ = ["MODEL_COPIES", "SearchProcesses", "Serving"]
 
@@ -88,6 +90,8 @@ class SearchProcesses:
             if self._serving is not None:
                 between_batches = functools.partial(self._serving.between_batches, ModelName.parse(request.model))
                 request = replace(request, pauses=stack.enter_context(pauses.granting(between_batches)))
+            if request.device != "cpu":
+                request = replace(request, gpu_bytes=_gpu_bytes(request))
             with self._child_of(request, folder, log) as child:
                 try:
                     reservation.watch(child.pid)
@@ -117,7 +121,7 @@ class SearchProcesses:
 
     def _reserve(self, model: ModelName, *, is_optional: bool) -> child_memory.Reservation:
         """Wait until the host has memory for a model's search."""
-        size, action = MODEL_COPIES * 4 * model.info.num_params, f"the plan search for {model}"
+        size, action = _model_bytes(model), f"the plan search for {model}"
         while (reservation := child_memory.reserve(size, action, is_optional=is_optional)) is None:
             if self._is_stopped:
                 raise UnavailableError("the worker is shutting down")
@@ -152,6 +156,19 @@ class SearchProcesses:
         finally:
             os.close(reader)
             os.close(writer)
+
+
+def _model_bytes(model: ModelName) -> int:
+    return MODEL_COPIES * 4 * model.info.num_params
+
+
+def _gpu_bytes(request: Request) -> int:
+    """Return a search's part of the worker's spare GPU memory: its copies of the model, and half of the rest.
+
+    The other half is for the search's CUDA context, and for the worker's own batches, which may still be growing.
+    """
+    spare = spare_memory(torch.device(request.device))
+    return min(spare, (spare + _model_bytes(ModelName.parse(request.model))) // 2)
 
 
 def _output_of(child: subprocess.Popen[bytes], timeout: float) -> bytes:

@@ -38,12 +38,12 @@ from zoofleet.worker.plans.engines.graphs import GRAPH_SIZES, Graphed
 from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.guard import end_with_parent
-from zoofleet.worker.plans.pauses import paused
+from zoofleet.worker.plans.pauses import paused, timed_count
 from zoofleet.worker.plans.regions import regions
 from zoofleet.worker.plans.trial import START, Request, Trial
 from zoofleet.worker.runtime.cache.loading import make_runner
 from zoofleet.worker.runtime.device.devices import use_threads
-from zoofleet.worker.runtime.device.memory import is_out_of_memory
+from zoofleet.worker.runtime.device.memory import is_out_of_memory, limit_allocator, release_memory, spare_memory
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan
 from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 
@@ -51,7 +51,7 @@ _NICENESS: Final = 10
 """Serving goes first. The search gets a tenth of a core that is busy, so that it ends beside a long job too."""
 
 _BATCH: Final = 4
-"""Most items of the batch that is timed beside a single item on a CPU. A GPU is timed at its full batch size."""
+"""Most items of the batch that is timed beside a single item on a CPU. `_gpu_batch` gives that of a GPU."""
 
 _BATCH_SECONDS: Final = 0.5
 """How long a batch of examples may take by EXACT. A slower model has smaller ones, and fewer examples."""
@@ -102,6 +102,8 @@ def _climb(request: Request, report: Callable[[Any], None]) -> None:
     config = WorkerConfig(device=request.device, weights_cache=request.weights_cache)
     if request.batch_size is not None:
         config = dataclasses.replace(config, batch_sizes={kind_of(name).field: request.batch_size})
+    if request.gpu_bytes is not None:
+        limit_allocator(device, request.gpu_bytes)
     runner = make_runner(name, device, config)
     if ranges := runner.name.activation_ranges:  # items wait for this plan, so it keeps its priority
         report(dataclasses.asdict(Exported(runner, Path(request.folder)).quantize(ranges)))
@@ -141,24 +143,31 @@ class _Builder:
         # On CUDA that first run says nothing of later ones.
         fitting = int(_BATCH_SECONDS / (self._clock() - start)) if request.device == "cpu" else _BATCH
         size = max(min(_BATCH, items[0].max_batch, len(items), fitting), 1)
-        full = self._full_batch(items) if self._is_on_gpu else items[:size]
+        full = self._gpu_batch(items) if self._is_on_gpu else items[:size]
         self._timed = [full[:count] for count in sorted({1, len(full)})]
         items, size = items[: 2 * size], max(size, 2)  # an export may be right for one item, and wrong for several
         self._compared = [*(items[start : start + size] for start in range(0, len(items), size)), upright]
         self._reference = Reference(self._kind, runner.module, self._raw, has_sigmoid=runner.name.has_sigmoid)
 
-    def _full_batch(self, items: list[Prepared]) -> list[Prepared]:
-        """Return the largest batch that the worker runs, halved until it fits into memory."""
-        batch = [items[index % len(items)] for index in range(items[0].max_batch)]
-        while True:
-            try:
-                self._outputs(batch, EXACT)
-            except RuntimeError as error:
-                if len(batch) == 1 or not is_out_of_memory(error):
-                    raise
-                del batch[len(batch) // 2 :]
-            else:
-                return batch
+    def _gpu_batch(self, items: list[Prepared]) -> list[Prepared]:
+        """Return a batch up to the worker's largest that fits into a pause, and into half of the spare memory.
+
+        The other half is for a plan's weights, and for the blocks of other sizes that it allocates.
+        """
+        device = self._runner.device
+        release_memory(device)
+        spare, held = spare_memory(device), torch.cuda.memory_allocated(device)
+        torch.cuda.reset_peak_memory_stats(device)
+        self._outputs(items[:1], EXACT)
+        fitting = spare // 2 // max(torch.cuda.max_memory_allocated(device) - held, 1)
+        batch = [items[index % len(items)] for index in range(max(min(fitting, items[0].max_batch), 1))]
+
+        def seconds(count: int) -> float:
+            self._seconds(batch[:count], EXACT)  # cuDNN chooses its kernels for each new batch size
+            with paused(self._worker):
+                return self._seconds(batch[:count], EXACT)
+
+        return batch[: timed_count(seconds, len(batch))]
 
     def differs(self, rung: Rung) -> bool:
         """Return whether a rung can run the model: graphs need inputs of one size."""
@@ -173,6 +182,8 @@ class _Builder:
             return dataclasses.replace(_failed(rung.name, error), seconds=time.monotonic() - start)
         finally:
             self._runner.forms.pop(_TRIED, None)
+            if self._is_on_gpu:  # torch would keep the peak from the worker until the search ends
+                release_memory(self._runner.device)
 
     def _trial(self, rung: Rung, start: float) -> Trial:
         failures: list[str] = []
@@ -261,7 +272,9 @@ class _Builder:
         """Time a plan and EXACT in turns, so that what disturbs the machine meets both. Both have run before."""
         self._runner.forms[_TRIED] = form
         if self._is_on_gpu:
-            self._seconds(self._timed[-1], _TRIED)  # cuDNN chooses its kernels for each new batch size
+            for batch in self._timed:  # outside of the pauses, cuDNN chooses its kernels and torch allocates
+                self._seconds(batch, EXACT)
+                self._seconds(batch, _TRIED)
         rounds: list[list[tuple[float, float]]] = [[] for _ in self._timed]  # for each batch: EXACT's, the plan's
         start = self._clock()
         for done in range(_ROUNDS):

@@ -40,6 +40,7 @@ class Request:
         pauses: on a GPU, the file descriptor on which to ask the worker to pause.
         engines: the float32 engines that other weights of the architecture were fastest in, by region.
         is_urgent: whether waiting items pay for the search, so that it keeps the worker's CPU priority.
+        gpu_bytes: on a GPU, the memory that torch may allocate.
     """
 
     model: str
@@ -53,6 +54,7 @@ class Request:
     pauses: int | None = None
     engines: Mapping[str, str] = dataclasses.field(default_factory=dict)
     is_urgent: bool = False
+    gpu_bytes: int | None = None
 
     def to_json(self) -> str:
         """Return it as JSON."""

@@ -12,7 +12,15 @@ import torch
 from zoofleet._serving.server.allocator import return_free_memory
 from zoofleet.errors import ResourceExhaustedError, ZoofleetError
 
-__all__ = ["CAPTURE_LOCK", "claim_share", "is_out_of_memory", "release_memory", "trim_pinned"]
+__all__ = [
+    "CAPTURE_LOCK",
+    "claim_share",
+    "is_out_of_memory",
+    "limit_allocator",
+    "release_memory",
+    "spare_memory",
+    "trim_pinned",
+]
 
 CAPTURE_LOCK: Final = threading.RLock()
 """Held while a CUDA graph is captured, and by calls that wait for the whole device, which would break a capture."""
@@ -45,9 +53,21 @@ def claim_share(device: torch.device, sharers: int, at_least: int) -> int:
         at_least: bytes that the worker was configured to need.
     """
     _, total = torch.cuda.mem_get_info(device)
-    fraction = min(max(_ALLOCATOR_SHARE / sharers, at_least / total), 1.0)
-    torch.cuda.set_per_process_memory_fraction(fraction, device)
-    return int(fraction * total)
+    return limit_allocator(device, max(int(_ALLOCATOR_SHARE * total / sharers), at_least))
+
+
+def limit_allocator(device: torch.device, limit: int) -> int:
+    """Limit the bytes of a CUDA device that torch takes in this process. Return the limit that applies."""
+    _, total = torch.cuda.mem_get_info(device)
+    torch.cuda.set_per_process_memory_fraction(min(limit / total, 1.0), device)
+    return min(limit, total)
+
+
+def spare_memory(device: torch.device) -> int:
+    """Return the bytes of a CUDA device that are free, and within what is left of this process's share."""
+    free, total = torch.cuda.mem_get_info(device)
+    share = int(torch.cuda.get_per_process_memory_fraction(device) * total)
+    return max(min(free, share - torch.cuda.memory_reserved(device)), 0)
 
 
 def release_memory(device: torch.device) -> None:

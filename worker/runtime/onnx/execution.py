@@ -218,6 +218,12 @@ class _OnnxRunner(Runner[Any]):
         except InvalidArgumentError as error:  # EXACT decides whether the input is at fault, and the plan stays
             raise FloatingPointError(str(error)) from None
 
+    def image_seconds(self, process: ModelProcess, item: Prepared, count: int) -> float:
+        """Return a process's time per image in a batch of `count` copies of an item, or of the graph's fixed size."""
+        count, images = max(count, self._fixed_batch), stacks_of([item.inputs])
+        run_batch(process, images, item.table, self._outputs, bgr=False, batch_size=count, min_score=CLEAR_SCORE)
+        return process.cpu_seconds / count
+
     def _outputs_in(self, process: ModelProcess, batch: Sequence[Prepared], min_score: float | None) -> list[Tensor]:
         images, bgr = stacks_of([item.inputs for item in batch]), self._preset.preprocessing.bgr
         run = partial(run_batch, process, images, batch[0].table, self._outputs, bgr=bgr, min_score=min_score)

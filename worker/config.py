@@ -338,7 +338,7 @@ class WorkerConfig(LimitSettings):
     )
     max_prepared_bytes: int = setting(
         512 * _MIB,
-        "Maximum bytes of preprocessed inputs waiting for the device. Decoding pauses at the limit.",
+        "Maximum bytes of inputs that are being prepared or wait for the device. Decoding pauses at the limit.",
         unit="bytes",
         minimum=1,
         panel=_DEVICE,

@@ -78,9 +78,26 @@ class Detector(nn.Module):
         if limits is not None and len(limits) != len(images):
             raise InvalidArgumentError(f"limits for {len(limits)} images; there are {len(images)}")
         batch, _ = self.transform(images)
-        features = self._features(batch)
-        detections = self._detect(batch, features, limits)
         originals = [(image.shape[-2], image.shape[-1]) for image in images]
+        return self.predict_batch(batch, originals, paste_masks=paste_masks, limits=limits)
+
+    def predict_batch(
+        self,
+        batch: ImageList,
+        originals: Sequence[tuple[int, int]],
+        *,
+        paste_masks: bool = True,
+        limits: Sequence[Limits] | None = None,
+    ) -> list[Detection]:
+        """Return what `predict` does, for images that need not all be in memory at their full sizes.
+
+        Args:
+            batch: what `transform.batch` made of the images.
+            originals: height and width in pixels of each image before it was resized.
+            paste_masks: as for `predict`.
+            limits: as for `predict`.
+        """
+        detections = self._detect(batch, self._features(batch), limits)
         return self.transform.postprocess(detections, batch.image_sizes, originals, paste_masks=paste_masks)
 
     def batch_key(self, height: int, width: int) -> tuple[int, ...]:

@@ -7,7 +7,8 @@ within its box, K keypoints of an object.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import repeat
 from typing import Final
 
 import torch
@@ -93,7 +94,7 @@ class GeneralizedRCNNTransform(nn.Module):
             The batch, and the targets in its coordinates; None for them where there were none.
         """
         if targets is None:
-            return self._batch(images, [self.min_size[-1]] * len(images)), None
+            return self.batch(images), None
         # One draw an image even where there is one size to choose from, as the reference does: equal seeds then give
         # equal losses.
         drawn = [self.min_size[int(torch.rand(1).item() * len(self.min_size))] for _ in images]
@@ -101,6 +102,14 @@ class GeneralizedRCNNTransform(nn.Module):
         dtype = torch.promote_types(batch.tensors.dtype, torch.float32)
         triples = zip(targets, images, batch.image_sizes, strict=True)
         return batch, [_resize_target(target, _size(image), new, dtype) for target, image, new in triples]
+
+    def batch(self, images: Iterable[Tensor]) -> ImageList:
+        """Make a batch for inference. Each image is resized before the next is taken, so an iterator saves memory.
+
+        Args:
+            images: at least one float tensor (C, H, W) in [0, 1], of any sizes.
+        """
+        return self._batch(images, repeat(self.min_size[-1]))
 
     def postprocess(
         self,
@@ -133,27 +142,26 @@ class GeneralizedRCNNTransform(nn.Module):
             restored.append(back)
         return restored
 
-    def _batch(self, images: Sequence[Tensor], min_sizes: Sequence[int]) -> ImageList:
-        mean = constant(self.image_mean, images[0])[None, :, None, None]
-        std = constant(self.image_std, images[0])[None, :, None, None]
-        sizes = [self._resized(*_size(image), m) for image, m in zip(images, min_sizes, strict=True)]
-
-        def resized(image: Tensor, size: tuple[int, int]) -> Tensor:  # (1, C, h, w)
-            if (original := _size(image)) == size:
-                return (image - mean) / std
-            if math.prod(original) > max(_LARGE_PIXELS, math.prod(size)):
-                return (F.interpolate(image[None], size, mode="bilinear", align_corners=False) - mean) / std
-            return F.interpolate((image - mean) / std, size, mode="bilinear", align_corners=False)
-
+    def _batch(self, images: Iterable[Tensor], min_sizes: Iterable[int]) -> ImageList:
+        resized = list(map(self._normalized, images, min_sizes))  # (1, C, h, w) each
+        sizes = [_size(image) for image in resized]
         padded = self._padded(sizes)
         if all(size == padded for size in sizes):
-            return ImageList(torch.cat(list(map(resized, images, sizes))).contiguous(), sizes)
-        tensor = images[0].new_zeros((len(images), len(self.image_mean), *padded))
-        for i, (image, (h, w)) in enumerate(zip(images, sizes, strict=True)):
-            tensor[i, :, :h, :w] = resized(
-                image, (h, w)
-            )  # by index: autograd refuses to write into what iterating gives
+            return ImageList(torch.cat(resized).contiguous(), sizes)
+        tensor = resized[0].new_zeros((len(resized), len(self.image_mean), *padded))
+        for i, (image, (h, w)) in enumerate(zip(resized, sizes, strict=True)):
+            tensor[i, :, :h, :w] = image  # by index: autograd refuses to write into what iterating gives
         return ImageList(tensor, sizes)
+
+    def _normalized(self, image: Tensor, min_size: int) -> Tensor:
+        """Return an image (C, H, W) normalized and resized to (1, C, h, w)."""
+        mean = constant(self.image_mean, image)[None, :, None, None]
+        std = constant(self.image_std, image)[None, :, None, None]
+        if (original := _size(image)) == (size := self._resized(*original, min_size)):
+            return (image - mean) / std
+        if math.prod(original) > max(_LARGE_PIXELS, math.prod(size)):
+            return (F.interpolate(image[None], size, mode="bilinear", align_corners=False) - mean) / std
+        return F.interpolate((image - mean) / std, size, mode="bilinear", align_corners=False)
 
     def sizes(self, height: int, width: int) -> tuple[tuple[int, int], tuple[int, int]]:
         """Return the sizes, (height, width), that inference resizes an image to, and that it pads it to if alone.

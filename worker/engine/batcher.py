@@ -142,7 +142,7 @@ class Batcher:
         transfer: the way to the device.
         lost: called in a device's thread where the device is lost with all that it was given. Must end the process.
         clock: the time in seconds from any beginning.
-        has_taken: called in a device's thread whenever `has_bulk_room` may have become true.
+        has_taken: called in a device's thread whenever `has_capacity` may have become true.
         expects_more: says how many further items are being prepared, for which a batch leaves a thread.
         measured: makes the context of each forward pass from its model, plan, key and number of items.
         evict_idle: evicts an idle model other than the given one, and returns whether there was one.
@@ -214,10 +214,9 @@ class Batcher:
         """Whether the device's threads run."""
         return all(thread.is_alive() for thread in self._running)
 
-    @property
-    def has_bulk_room(self) -> bool:
-        """Whether bulk items may be prepared now."""
-        return self._bytes < _BULK_ROOM * self._max_bytes or self._closed
+    def has_capacity(self, reserved: int, bulk: bool) -> bool:
+        """Return whether more items may be prepared, while inputs of `reserved` bytes are being prepared."""
+        return self._bytes + reserved < (_BULK_ROOM if bulk else 1) * self._max_bytes or self._closed
 
     @contextlib.contextmanager
     def beside_decoder(self) -> Iterator[None]:
@@ -231,7 +230,7 @@ class Batcher:
     def add(self, *entries: Entry) -> None:
         """Queue a run's items. Blocks while `max_bytes` or more wait, until the device has taken some of them.
 
-        A bulk item never blocks, since others would have to wait for its thread; ask `has_bulk_room` before it is made.
+        A bulk item never blocks, since others would have to wait for its thread; ask `has_capacity` before it is made.
 
         Raises:
             UnavailableError: the batcher is closed.
@@ -244,7 +243,7 @@ class Batcher:
             for entry in entries:
                 entry.queued = now
                 self._turns.add(entry)
-                self._bytes += entry.prepared.nbytes
+            self._bytes += self._held_bytes(entries)
             if is_first or not self._is_filling():
                 self._wake()
 
@@ -275,6 +274,10 @@ class Batcher:
         """Take no more items, and wait no more for the device, which hangs."""
         self.is_abandoned = True
         self._refuse()
+
+    def _held_bytes(self, entries: Sequence[Entry]) -> int:
+        held = self._transfer.held_bytes  # the inputs of a model in another process are not pinned
+        return sum(each.prepared.nbytes if each.runner.has_process else held(each.prepared.nbytes) for each in entries)
 
     def _refuse(self) -> None:
         with self._lock:
@@ -354,7 +357,7 @@ class Batcher:
                 return
 
     def _is_filling(self) -> bool:
-        return self._turns.is_partial_bulk and self._expects_more() > 0 and self.has_bulk_room
+        return self._turns.is_partial_bulk and self._expects_more() > 0 and self.has_capacity(0, bulk=True)
 
     def _may_begin(self, lane: _Lane) -> bool:
         """Whether a lane that waits may take a batch: the first one always, another one beside that."""
@@ -386,7 +389,7 @@ class Batcher:
         else:
             taken = self._turns.take(len(self._lanes), running, self._expects_more())
         lane.count = len(taken.batch)
-        self._bytes -= sum(entry.prepared.nbytes for entry in (*taken.batch, *taken.dropped))
+        self._bytes -= self._held_bytes((*taken.batch, *taken.dropped))
         self._room.notify_all()
         self._pass_time()
         if overtaker:

@@ -114,7 +114,7 @@ class Pipeline:
             measured=residency.activations.measured,
             evict_idle=residency.evict_idle,
         )
-        self.decoders: Decoders = Decoders(threads, self._start_decoder, lambda: self.batcher.has_bulk_room)
+        self.decoders: Decoders = Decoders(threads, self._start_decoder, self.batcher.has_capacity)
         """The threads that decode, for the decoding of whole videos too."""
         self._preparation = Preparation(config, self.decoders, self._queue, self._not_prepared)
         self.full_images = {bulk: FullImages(config, self.decoders) for bulk in (False, True)}

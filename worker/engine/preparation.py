@@ -11,7 +11,7 @@ from typing import Final
 from zoofleet.errors import CancelledError, ZoofleetError
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.items import EncodedItem, Item
-from zoofleet.worker.engine.preprocess_pool import Decoders
+from zoofleet.worker.engine.preprocess_pool import Decoders, Part
 from zoofleet.worker.engine.work import Work
 from zoofleet.worker.runtime.images.jpeg_runs import JpegLayout
 from zoofleet.worker.runtime.runners.runner import Prepared
@@ -26,6 +26,8 @@ _Jpeg = tuple[Work, EncodedItem, JpegLayout]
 
 class Preparation:
     """Decodes the ordinary JPEGs of a run together. Every other item gets a turn of its own, so it delays no others.
+
+    The memory of large inputs is reserved before they are decoded, or each thread could exceed the limit by one.
 
     Args:
         config: the worker's settings.
@@ -56,23 +58,26 @@ class Preparation:
         first = run[0][0]
         layouts = self._layouts(run) if len(run) > 1 else [None]
         groups: list[list[_Jpeg]] = []
-        others: list[Callable[[], None]] = []
+        others: list[Part] = []
         pixels = 0
         for (work, item), layout in zip(run, layouts, strict=True):
             if layout is None or not isinstance(item, EncodedItem) or work.cancelled:
-                others.append(functools.partial(self._prepare_one, work, item))
+                others.append(self._part_of_one(work, item))
                 continue
             if not groups or pixels + layout.pixels > self._run_pixels:
                 groups.append([])
                 pixels = 0
             groups[-1].append((work, item, layout))
             pixels += layout.pixels
-        parts: list[Callable[[], None]] = [
-            *(functools.partial(self._prepare_jpegs, group) for group in groups),
-            *others,
-        ]
-        self._decoders.resume(parts[1:], bulk=first.spec.bulk)
-        parts[0]()
+        self._decoders.divide([*map(self._part_of_jpegs, groups), *others], bulk=first.spec.bulk)
+
+    def _part_of_jpegs(self, group: Sequence[_Jpeg]) -> Part:
+        nbytes = 3 * sum([layout.resizing.height * layout.resizing.width for _, _, layout in group])
+        return Part(functools.partial(self._prepare_jpegs, group), group[0][0].use.runner.held_bytes(nbytes))
+
+    def _part_of_one(self, work: Work, item: Item) -> Part:
+        nbytes = work.use.runner.expected_bytes(item.media) if isinstance(item, EncodedItem) else 0
+        return Part(functools.partial(self._prepare_one, work, item), nbytes)
 
     def _layouts(self, run: Sequence[tuple[Work, Item]]) -> Sequence[JpegLayout | None]:
         spec, runner = run[0][0].spec, run[0][0].use.runner
@@ -96,9 +101,7 @@ class Preparation:
         if ready := [(work, prepared) for work, prepared in zip(works, made, strict=True) if prepared is not None]:
             self._ready(ready, (time.monotonic() - began) / len(ready))
         left = [index for index, prepared in enumerate(made) if prepared is None]
-        self._decoders.resume(
-            [functools.partial(self._prepare_one, works[at], items[at]) for at in left], bulk=spec.bulk
-        )
+        self._decoders.resume([self._part_of_one(works[at], items[at]) for at in left], bulk=spec.bulk)
 
     def _prepare_one(self, work: Work, item: Item) -> None:
         began = time.monotonic()

@@ -6,16 +6,23 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
-from typing import ParamSpec, TypeAlias, TypeVar
+from typing import NamedTuple, ParamSpec, TypeAlias, TypeVar
 
 from zoofleet.worker.engine.fair_queue import BULK_SHARE
 
-__all__ = ["Decoders"]
+__all__ = ["Decoders", "Part"]
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 _Work: TypeAlias = Callable[[], object]
+
+
+class Part(NamedTuple):
+    """A piece of work, which must not raise, and the bytes that are reserved for its inputs while it runs."""
+
+    work: _Work
+    nbytes: int = 0
 
 
 class Decoders(Executor):
@@ -26,14 +33,16 @@ class Decoders(Executor):
     Args:
         threads: number of threads.
         prepare: called first in each thread.
-        takes_bulk: whether bulk work may be begun now. `wake` must be called when it has become true.
+        has_capacity: whether work may begin, given the reserved bytes and whether it is bulk. It is not asked for
+            interactive work that reserves nothing. `wake` must be called when it has become true.
     """
 
-    def __init__(self, threads: int, prepare: Callable[[], object], takes_bulk: Callable[[], bool]) -> None:
+    def __init__(self, threads: int, prepare: Callable[[], object], has_capacity: Callable[[int, bool], bool]) -> None:
         self._prepare = prepare
-        self._takes_bulk = takes_bulk
-        self._interactive: deque[_Work] = deque()
-        self._bulk: deque[_Work] = deque()
+        self._has_capacity = has_capacity
+        self._interactive: deque[Part] = deque()
+        self._bulk: deque[Part] = deque()
+        self._reserved = 0
         self._in_a_row = 0
         """Interactive works that were begun since the last bulk one, while one waited."""
         self._closed = False
@@ -56,11 +65,25 @@ class Decoders(Executor):
         with self._changed:
             if self._closed:
                 raise RuntimeError("cannot accept work after shutdown")
-            (self._bulk if bulk else self._interactive).append(work)
+            (self._bulk if bulk else self._interactive).append(Part(work))
             if self._may_begin(bulk=bulk):
                 self._changed.notify()
 
-    def resume(self, parts: Sequence[_Work], *, bulk: bool) -> None:
+    def divide(self, parts: Sequence[Part], *, bulk: bool) -> None:
+        """Divide the calling thread's work. It runs the first part itself, unless that has to wait for memory."""
+        first = parts[0]
+        with self._changed:
+            if first.nbytes and not self._fits(first, bulk=bulk):
+                self.resume(parts, bulk=bulk)
+                return
+            self._reserved += first.nbytes
+            self.resume(parts[1:], bulk=bulk)
+        first.work()
+        if first.nbytes:
+            with self._changed:
+                self._reserved -= first.nbytes
+
+    def resume(self, parts: Sequence[Part], *, bulk: bool) -> None:
         """Queue the other parts of the calling thread's work, ahead of the work that has not begun."""
         if parts:
             with self._changed:
@@ -85,10 +108,10 @@ class Decoders(Executor):
         return future
 
     def wake(self) -> None:
-        """Look again whether bulk work may be begun."""
-        if self._bulk:
+        """Look again whether work has the capacity to begin."""
+        if self._bulk or self._interactive:
             with self._changed:
-                self._changed.notify(min(len(self._bulk), self._limit - sum(self._running.values())))
+                self._pass_on()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Take no more work.
@@ -115,22 +138,34 @@ class Decoders(Executor):
                     if self._closed:  # the threads that still run take what is left
                         return
                     self._changed.wait()
-                work = (self._bulk if bulk else self._interactive).popleft()
+                work, nbytes = (self._bulk if bulk else self._interactive).popleft()
                 self._running[bulk] += 1
-                if bulk and self._interactive:
-                    self._changed.notify()
+                self._reserved += nbytes
+                self._pass_on()
             work()
             del work  # not to hold the item until the next one
             with self._changed:
                 self._running[bulk] -= 1
+                self._reserved -= nbytes
+
+    def _pass_on(self) -> None:
+        """Wake one thread if work may begin. It does the same once it has reserved its bytes."""
+        if self._is_due(bulk=False) or self._is_due(bulk=True):
+            self._changed.notify()
+
+    def _fits(self, part: Part, *, bulk: bool) -> bool:
+        return not (bulk or part.nbytes) or self._has_capacity(self._reserved, bulk) or self._closed
+
+    def _is_due(self, *, bulk: bool) -> bool:
+        queue = self._bulk if bulk else self._interactive
+        return bool(queue) and self._may_begin(bulk=bulk) and self._fits(queue[0], bulk=bulk)
 
     def _may_begin(self, *, bulk: bool) -> bool:
         return sum(self._running.values()) < self._limit or (not bulk and self._running[True] > 0 and not self._closed)
 
     def _next(self) -> bool | None:
         """Return whether the next work is bulk, or None if none may begin."""
-        bulk_waits = bool(self._bulk) and self._may_begin(bulk=True) and (self._takes_bulk() or self._closed)
-        interactive_waits = self._interactive and self._may_begin(bulk=False)
+        bulk_waits, interactive_waits = self._is_due(bulk=True), self._is_due(bulk=False)
         if interactive_waits and not (bulk_waits and self._in_a_row >= BULK_SHARE - 1):
             self._in_a_row += bulk_waits
             return False

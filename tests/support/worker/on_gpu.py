@@ -42,8 +42,8 @@ class Served:
 
 
 @contextlib.asynccontextmanager
-async def serving(device="cuda:1", **settings):
-    worker = Worker(WorkerConfig(schedulers=(), device=device, threads=1, decode_threads=2, **settings))
+async def serving(device="cuda:1", decode_threads=2, **settings):
+    worker = Worker(WorkerConfig(schedulers=(), device=device, threads=1, decode_threads=decode_threads, **settings))
     await worker.start()
     try:
         async with AsyncClient(worker.address, retry_timeout=0) as client:

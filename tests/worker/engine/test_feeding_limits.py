@@ -57,7 +57,7 @@ def test_starvation_is_reported_once(caplog, cores, decoding, device, remedies):
 
 
 def test_a_call_does_not_wait_for_a_bulk_run():
-    decoders, began, proceed = Decoders(1, lambda: None, lambda: True), threading.Event(), threading.Event()
+    decoders, began, proceed = Decoders(1, lambda: None, lambda *_: True), threading.Event(), threading.Event()
     decoders.post(lambda: (began.set(), proceed.wait(100)), bulk=True)
     assert began.wait(60)
     assert decoders.submit(proceed.is_set).result(60) is False

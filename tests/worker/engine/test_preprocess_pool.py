@@ -16,7 +16,7 @@ class Held:
     def __init__(self) -> None:
         self.takes_bulk = True
         self.done: list[str] = []
-        self.decoders = Decoders(1, lambda: None, lambda: self.takes_bulk)
+        self.decoders = Decoders(1, lambda: None, lambda reserved, bulk: self.takes_bulk)
         self._go_on = threading.Event()
         reached = threading.Event()
 

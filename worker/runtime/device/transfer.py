@@ -70,6 +70,10 @@ class Transfer(ABC):
             return tensor
         return torch.empty_like(tensor, pin_memory=True).copy_(tensor)
 
+    def held_bytes(self, nbytes: int) -> int:
+        """Return the host memory that an input of `nbytes` takes. torch rounds pinned blocks up to powers of two."""
+        return 1 << (nbytes - 1).bit_length() if self.pin_memory and nbytes else nbytes
+
     def lanes(self, threads: int) -> int:
         """Return how many batches may compute side by side, each on one of so many CPU threads."""
         return 1

@@ -255,6 +255,14 @@ class Runner(ABC, Generic[_Options]):
                 known[header] = JpegLayout.of(header, min_side, self.resizing) if is_usable else None
         return [known[header] for header in headers]
 
+    def held_bytes(self, nbytes: int) -> int:
+        """Return the host memory that a buffer of this model's inputs takes, given its length in bytes."""
+        return self._transfer.held_bytes(nbytes)
+
+    def expected_bytes(self, media: Sequence[bytes]) -> int:
+        """Return the memory to reserve for an item's input before `decode`. 0 if the model's inputs are small."""
+        return 0
+
     def prepare_run(
         self, files: Sequence[bytes], layouts: Sequence[JpegLayout], options: _Options
     ) -> list[Prepared | None]:

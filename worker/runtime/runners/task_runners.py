@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.labels import labels_of
+from zoofleet._media.image.images import declared_pixels
 from zoofleet._media.image.reduction import original_size
 from zoofleet._values.outcomes.batch import OutcomeBatch
 from zoofleet._values.outcomes.segmentation import LabelMapBatch
@@ -32,6 +33,7 @@ from zoofleet.models.ops._bytes import resize_like_torch
 from zoofleet.models.ops._encoders import encode_label_maps, paste_batch
 from zoofleet.models.segmentation import Segmenter
 from zoofleet.worker.runtime.device.stacks import Stacked
+from zoofleet.worker.runtime.images.image_decoding import full_size_limit
 from zoofleet.worker.runtime.images.jpeg_runs import Size
 from zoofleet.worker.runtime.images.yuv import resized_from_yuv
 from zoofleet.worker.runtime.runners.clip_runner import _ClipRunner
@@ -178,6 +180,11 @@ class _DetectRunner(Runner[_DetectOptions]):
     def resizing(self, size: Size, original: Size) -> Resizing | None:
         return None if not self.has_process and self._shrunk_size(size) else super().resizing(size, original)
 
+    def expected_bytes(self, media: Sequence[bytes]) -> int:
+        if not self._transfer.pin_memory:  # only a GPU takes large images at their full size
+            return 0
+        return self.held_bytes(3 * min(sum(map(declared_pixels, media)), full_size_limit(self._config)))
+
     def _shrunk_size(self, size: Size) -> Size | None:
         """Return the size to which `prepare` shrinks an image, or None if the detector resizes it."""
         sizes = self.module.transform.sizes
@@ -216,9 +223,10 @@ class _DetectRunner(Runner[_DetectOptions]):
         )
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
-        images = [self._to_device(item) for item in batch]
-        limits = [item.limits for item in batch]
-        found: Sequence[Raw] = self.form(plan).predict(images, paste_masks=False, limits=limits)
+        detector = self.form(plan)
+        images = detector.transform.batch(map(self._to_device, batch))  # a photo in float32 has hundreds of megabytes
+        sizes, limits = [_size(item.inputs[0]) for item in batch], [item.limits for item in batch]
+        found: Sequence[Raw] = detector.predict_batch(images, sizes, paste_masks=False, limits=limits)
         return found
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:

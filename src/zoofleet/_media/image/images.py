@@ -22,7 +22,7 @@ from zoofleet._media.image.quiet import quiet_pillow
 from zoofleet._media.image.reduction import original_size, reduction_factor, set_original_size
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
-__all__ = ["decode_image", "describe"]
+__all__ = ["declared_pixels", "decode_image", "describe"]
 
 _FORMATS: Final = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF")
 
@@ -105,6 +105,15 @@ def decode_image(
     if reduce_to is not None and image.width * image.height > reduce_to:
         image = image.reduce(math.ceil(math.sqrt(image.width * image.height / reduce_to)))
     return _as_reduced(upright(image, orientation), height, width, orientation)
+
+
+def declared_pixels(data: bytes) -> int:
+    """Return the pixels that an image file's header declares, or 0 if Pillow cannot read it. Nothing is decoded."""
+    try:
+        with _open(data) as image:
+            return image.width * image.height
+    except Exception:  # noqa: BLE001 - `decode_image` reports it
+        return 0
 
 
 def _as_reduced(image: Image.Image, height: int, width: int, orientation: int) -> Image.Image:

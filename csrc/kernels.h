@@ -44,63 +44,63 @@ struct Labelled {
     int64_t label;
 };
 
-constexpr int64_t kNmsWords = kWarp;           // one for each lane of the warp that walks
-constexpr int64_t kNmsBlock = kNmsWords * 64;  // candidates in a block: a bit each
-constexpr int64_t kNmsTile = 1024;             // kept boxes that one thread holds its candidate against
+constexpr int64_t kNmsThreads = 256;             // in a block, and the candidates in a chunk
+constexpr int64_t kNmsWords = kNmsThreads / 64;  // a bit for each of those
+constexpr int64_t kNmsMaxParts = 256;            // a part's number fits into a byte
 
-// Sorts boxes and labels.
+struct NmsCounts {
+    int64_t of_thread[kNmsThreads];
+};
+
+// The candidates that a block decides on together.
 template <typename T>
-struct NmsGather {
-    ZOOFLEET_NAME(NmsGather);
+struct NmsChunk {
+    NmsCounts counts;
+    Labelled<T> candidates[kNmsThreads];
+    unsigned long long pairs[kNmsThreads][kNmsWords];  // bit j of [i][word]: i suppresses 64 * word + j
+    bool is_left[kNmsThreads];                         // no box of an earlier chunk suppresses it
+};
+
+// Assigns each rank, a position in `order`, to the part of its label.
+template <typename T>
+struct NmsDivide {
+    ZOOFLEET_NAME(NmsDivide);
     static constexpr int64_t kThreads = 256;
-    const Box<T>* boxes;
     const int64_t *order, *labels;
-    int64_t count;
-    Labelled<T>* sorted;
+    int64_t count, parts;
+    T* part_of;
 
     Grid grid() const { return {blocks(count, kThreads), 1}; }
 };
 
-// Sets the bit in `gone` of each of the `size` candidates that one of the *kept boxes, at most `most`,
-// suppresses.
+// A block for each part, which sets `is_kept` for the ranks that stay. `ranks` and `stays` are scratch
+// memory.
 template <typename T>
-struct NmsHoldAgainstKept {
-    ZOOFLEET_NAME(NmsHoldAgainstKept);
-    static constexpr int64_t kThreads = 256;
-    const Labelled<T>* candidates;
-    int64_t size, most;
-    const Labelled<T>* stays;
-    const int64_t* kept;
+struct NmsSuppress {
+    ZOOFLEET_NAME(NmsSuppress);
+    static constexpr int64_t kThreads = kNmsThreads;
+    using Shared = NmsChunk<T>;
+    const Box<T>* boxes;
+    const int64_t *order, *labels;
+    const uint8_t* part_of;
+    int64_t count, parts;
     T threshold;
-    unsigned long long* gone;
-
-    Grid grid() const { return {blocks(most, kNmsTile), blocks(size, kThreads)}; }
-};
-
-// Bit j of pairs[i * kNmsWords + word]: candidate i suppresses the later candidate 64 * word + j.
-template <typename T>
-struct NmsFindPairs {
-    ZOOFLEET_NAME(NmsFindPairs);
-    static constexpr int64_t kThreads = 256;
-    const Labelled<T>* candidates;
-    int64_t size;
-    T threshold;
-    unsigned long long* pairs;
-
-    Grid grid() const { return {blocks(size * kNmsWords, kThreads), 1}; }
-};
-
-// Appends the candidates that stay to `stays` and `keep`. One warp: lane w holds the word w of those that are
-// gone.
-template <typename T>
-struct NmsWalk {
-    ZOOFLEET_NAME(NmsWalk);
-    static constexpr int64_t kThreads = kWarp;
-    const Labelled<T>* candidates;
-    const int64_t* order;
-    int64_t size;
-    const unsigned long long *pairs, *gone;
+    int64_t* ranks;
     Labelled<T>* stays;
+    uint8_t* is_kept;
+
+    Grid grid() const { return {parts, 1}; }
+};
+
+// Lists the boxes that stay in `keep`, best first, and counts them.
+template <typename T>
+struct NmsCollect {
+    ZOOFLEET_NAME(NmsCollect);
+    static constexpr int64_t kThreads = kNmsThreads;
+    using Shared = NmsCounts;
+    const int64_t* order;
+    const T* is_kept;
+    int64_t count;
     int64_t *keep, *kept;
 
     Grid grid() const { return {1, 1}; }

@@ -1,6 +1,7 @@
 // The host's half of the CUDA functions: which kernels are launched, in which order. It needs no CUDA to be
 // built, as the caller hands in the driver's functions.
 
+#include <algorithm>
 #include <cstdint>
 #include <string>
 
@@ -65,35 +66,25 @@ class Queue {
     bool refused_ = false;
 };
 
-int64_t aligned(int64_t bytes) { return blocks(bytes, 256) * 256; }
-
 template <typename T>
 int64_t nms_workspace(int64_t count) {
-    return 2 * aligned(count * static_cast<int64_t>(sizeof(Labelled<T>))) + kNmsBlock * kNmsWords * 8 +
-           kNmsWords * 8;
+    return count * static_cast<int64_t>(sizeof(Labelled<T>) + sizeof(int64_t) + 2 * sizeof(uint8_t));
 }
 
 template <typename T>
 int32_t nms(Queue queue, const void* boxes, const int64_t* order, const int64_t* labels, int64_t count,
             double iou_threshold, void* workspace, int64_t* keep, int64_t* kept) {
-    const T threshold = round_down<T>(iou_threshold);
-    char* memory = static_cast<char*>(workspace);
-    const int64_t array = aligned(count * static_cast<int64_t>(sizeof(Labelled<T>)));
-    auto* sorted = reinterpret_cast<Labelled<T>*>(memory);
-    auto* stays = reinterpret_cast<Labelled<T>*>(memory + array);
-    auto* pairs = reinterpret_cast<unsigned long long*>(memory + 2 * array);
-    auto* gone = pairs + kNmsBlock * kNmsWords;
+    auto* stays = static_cast<Labelled<T>*>(workspace);
+    auto* ranks = reinterpret_cast<int64_t*>(stays + count);
+    auto* part_of = reinterpret_cast<uint8_t*>(ranks + count);
+    uint8_t* is_kept = part_of + count;
+    const int64_t parts = std::min(blocks(count, kNmsThreads), labels ? kNmsMaxParts : 1);
 
-    queue.clear(kept, sizeof(int64_t));
-    queue.launch(NmsGather<T>{static_cast<const Box<T>*>(boxes), order, labels, count, sorted});
-    for (int64_t begin = 0; begin < count; begin += kNmsBlock) {
-        const int64_t size = count - begin < kNmsBlock ? count - begin : kNmsBlock;
-        const Labelled<T>* candidates = sorted + begin;
-        queue.clear(gone, kNmsWords * 8);
-        queue.launch(NmsHoldAgainstKept<T>{candidates, size, begin, stays, kept, threshold, gone});
-        queue.launch(NmsFindPairs<T>{candidates, size, threshold, pairs});
-        queue.launch(NmsWalk<T>{candidates, order + begin, size, pairs, gone, stays, keep, kept});
-    }
+    if (count) queue.clear(is_kept, static_cast<std::size_t>(count));
+    queue.launch(NmsDivide<uint8_t>{order, labels, count, parts, part_of});
+    queue.launch(NmsSuppress<T>{static_cast<const Box<T>*>(boxes), order, labels, part_of, count, parts,
+                                round_down<T>(iou_threshold), ranks, stays, is_kept});
+    queue.launch(NmsCollect<uint8_t>{order, is_kept, count, keep, kept});
     return queue.status();
 }
 

@@ -1,9 +1,10 @@
 // Non-maximum suppression on a CUDA device, in memory linear in the number of boxes and without waiting for
 // the device.
 //
-// As in nms.cpp, candidates come in blocks of falling score: one kernel holds a block against all boxes kept
-// so far, one finds which pairs within the block suppress, and one warp walks through the block and appends
-// the boxes that stay.
+// Boxes of different labels never suppress each other, and a detector has a label for each class of each
+// image. So the labels are divided into parts, each with a block of threads. A block takes its candidates in
+// chunks of falling score: it holds a chunk against the boxes that it has kept so far, finds which pairs
+// within the chunk suppress, and appends the boxes that stay.
 
 #include <cstdint>
 
@@ -16,73 +17,136 @@ template <typename T>
 __device__ bool suppresses(const Labelled<T>& better, const Labelled<T>& other, T threshold) {
     if (better.label != other.label) return false;
     const T inter = intersection(better.box, other.box);
-    return inter / (area(better.box) + area(other.box) - inter) > threshold;
+    return inter > T(0) && inter / (area(better.box) + area(other.box) - inter) > threshold;
+}
+
+// The calling thread's consecutive share of `count` ranks.
+struct NmsShare {
+    int64_t begin, end;
+
+    __device__ explicit NmsShare(int64_t count) {
+        const int64_t size = blocks(count, kNmsThreads);
+        begin = threadIdx.x * size;
+        end = begin + size < count ? begin + size : count;
+    }
+};
+
+struct NmsSum {
+    int64_t before, all;  // of the threads before the calling one, and of the block
+};
+
+// Adds up one value of each thread. All threads of the block must call it.
+__device__ inline NmsSum sum_in_block(int64_t value, NmsCounts& counts) {
+    counts.of_thread[threadIdx.x] = value;
+    __syncthreads();
+    NmsSum sum{0, 0};
+    for (int64_t thread = 0; thread < kNmsThreads; ++thread) {
+        if (thread == threadIdx.x) sum.before = sum.all;
+        sum.all += counts.of_thread[thread];
+    }
+    __syncthreads();
+    return sum;
 }
 
 template <typename T>
-__device__ void run(const NmsGather<T>& k) {
+__device__ void run(const NmsDivide<T>& k) {
     const int64_t rank = blockIdx.x * k.kThreads + threadIdx.x;
     if (rank >= k.count) return;
-    const int64_t index = k.order[rank];
-    k.sorted[rank] = Labelled<T>{k.boxes[index], k.labels ? k.labels[index] : 0};
+    const auto label = static_cast<unsigned long long>(k.labels ? k.labels[k.order[rank]] : 0);
+    k.part_of[rank] = static_cast<T>(label % static_cast<unsigned long long>(k.parts));
 }
 
+// Writes which later candidates of a chunk of `size` the calling thread's suppresses.
 template <typename T>
-__device__ void run(const NmsHoldAgainstKept<T>& k) {
-    const int64_t i = blockIdx.y * k.kThreads + threadIdx.x;
-    const int64_t begin = blockIdx.x * kNmsTile;
-    if (i >= k.size) return;
-    const int64_t end = begin + kNmsTile < *k.kept ? begin + kNmsTile : *k.kept;
-    const Labelled<T> candidate = k.candidates[i];
-    for (int64_t at = begin; at < end; ++at) {
-        if (suppresses(k.stays[at], candidate, k.threshold)) {
-            atomicOr(k.gone + i / 64, 1ull << (i % 64));
-            return;
+__device__ void find_pairs(NmsChunk<T>& chunk, int64_t size, T threshold) {
+    const int64_t i = threadIdx.x;
+    const Labelled<T> candidate = chunk.candidates[i];
+    for (int64_t word = 0; word < kNmsWords; ++word) {
+        const int64_t first = 64 * word, last = first + 64 < size ? first + 64 : size;
+        unsigned long long bits = 0;
+        for (int64_t j = i < first ? first : i + 1; j < last; ++j) {
+            if (suppresses(candidate, chunk.candidates[j], threshold)) bits |= 1ull << (j - first);
+        }
+        chunk.pairs[i][word] = bits;
+    }
+}
+
+// Counts the candidates of a chunk that stay; `before` is -1 if the calling thread's goes. All threads take
+// the same steps, which needs no barrier and takes no longer than for one.
+template <typename T>
+__device__ NmsSum walk(const NmsChunk<T>& chunk) {
+    NmsSum kept{-1, 0};
+    unsigned long long gone[kNmsWords] = {};
+    for (int64_t word = 0; word < kNmsWords; ++word) {
+        for (int64_t bit = 0; bit < 64; ++bit) {
+            const int64_t i = 64 * word + bit;
+            if (!chunk.is_left[i] || (gone[word] >> bit & 1)) continue;
+            if (i == threadIdx.x) kept.before = kept.all;
+            ++kept.all;
+            for (int64_t each = 0; each < kNmsWords; ++each) gone[each] |= chunk.pairs[i][each];
         }
     }
+    return kept;
 }
 
 template <typename T>
-__device__ void run(const NmsFindPairs<T>& k) {
-    const int64_t at = blockIdx.x * k.kThreads + threadIdx.x;
-    const int64_t i = at / kNmsWords;
-    if (i >= k.size) return;
-    const int64_t first = at % kNmsWords * 64;
-    const int64_t last = first + 64 < k.size ? first + 64 : k.size;
-    const Labelled<T> candidate = k.candidates[i];
-    unsigned long long bits = 0;
-    for (int64_t j = i < first ? first : i + 1; j < last; ++j) {
-        if (suppresses(candidate, k.candidates[j], k.threshold)) bits |= 1ull << (j - first);
+__device__ void run(const NmsSuppress<T>& k, NmsChunk<T>& chunk) {
+    // The parts lie one after the other in `ranks` and `stays`.
+    const NmsShare share(k.count);
+    int64_t earlier = 0, own = 0;
+    for (int64_t rank = share.begin; rank < share.end; ++rank) {
+        earlier += k.part_of[rank] < blockIdx.x;
+        own += k.part_of[rank] == blockIdx.x;
     }
-    k.pairs[at] = bits;
-}
+    const int64_t start = sum_in_block(earlier, chunk.counts).all;
+    const NmsSum part = sum_in_block(own, chunk.counts);
+    int64_t* ranks = k.ranks + start;
+    for (int64_t rank = share.begin, at = part.before; rank < share.end; ++rank) {
+        if (k.part_of[rank] == blockIdx.x) ranks[at++] = rank;
+    }
 
-template <typename T>
-__device__ void run(const NmsWalk<T>& k) {
-    const int lane = threadIdx.x;
-    unsigned long long mine = k.gone[lane];
-    int64_t total = *k.kept;
-    for (int64_t i = 0; i < k.size; ++i) {
-        const unsigned long long word = __shfl_sync(0xffffffffu, mine, static_cast<int>(i / 64));
-        if (word >> (i % 64) & 1) continue;
-        mine |= k.pairs[i * kNmsWords + lane];
-        if (lane == 0) {
-            k.stays[total] = k.candidates[i];
-            k.keep[total] = k.order[i];
+    Labelled<T>* stays = k.stays + start;
+    const int64_t i = threadIdx.x;
+    for (int64_t first = 0, kept = 0; first < part.all; first += kNmsThreads) {
+        __syncthreads();  // `ranks` and `stays` are written, and nobody reads the last chunk
+        const int64_t size = part.all - first < kNmsThreads ? part.all - first : kNmsThreads;
+        bool is_left = i < size;
+        if (is_left) {
+            const int64_t index = k.order[ranks[first + i]];
+            const Labelled<T> candidate{k.boxes[index], k.labels ? k.labels[index] : 0};
+            for (int64_t at = 0; at < kept && is_left; ++at) {
+                is_left = !suppresses(stays[at], candidate, k.threshold);
+            }
+            chunk.candidates[i] = candidate;
         }
-        ++total;
+        chunk.is_left[i] = is_left;
+        __syncthreads();
+        if (is_left) find_pairs(chunk, size, k.threshold);
+        __syncthreads();
+        const NmsSum found = walk(chunk);
+        if (found.before >= 0) {
+            stays[kept + found.before] = chunk.candidates[i];
+            k.is_kept[ranks[first + i]] = 1;
+        }
+        kept += found.all;
     }
-    __syncwarp();
-    if (lane == 0) *k.kept = total;
+}
+
+template <typename T>
+__device__ void run(const NmsCollect<T>& k, NmsCounts& counts) {
+    const NmsShare share(k.count);
+    int64_t own = 0;
+    for (int64_t rank = share.begin; rank < share.end; ++rank) own += k.is_kept[rank];
+    const NmsSum kept = sum_in_block(own, counts);
+    for (int64_t rank = share.begin, at = kept.before; rank < share.end; ++rank) {
+        if (k.is_kept[rank]) k.keep[at++] = k.order[rank];
+    }
+    if (threadIdx.x == 0) *k.kept = kept.all;
 }
 
 }  // namespace zoofleet
 
-ZOOFLEET_KERNEL(NmsGather, float)
-ZOOFLEET_KERNEL(NmsGather, double)
-ZOOFLEET_KERNEL(NmsHoldAgainstKept, float)
-ZOOFLEET_KERNEL(NmsHoldAgainstKept, double)
-ZOOFLEET_KERNEL(NmsFindPairs, float)
-ZOOFLEET_KERNEL(NmsFindPairs, double)
-ZOOFLEET_KERNEL(NmsWalk, float)
-ZOOFLEET_KERNEL(NmsWalk, double)
+ZOOFLEET_KERNEL(NmsDivide, uint8_t)
+ZOOFLEET_SHARED_KERNEL(NmsSuppress, float)
+ZOOFLEET_SHARED_KERNEL(NmsSuppress, double)
+ZOOFLEET_SHARED_KERNEL(NmsCollect, uint8_t)

@@ -70,6 +70,18 @@ def test_nms(count: int, dtype: torch.dtype, device: Device, generator: torch.Ge
             assert torch.equal(batched_nms(at, scored, classes, threshold).cpu(), by_class)
 
 
+def test_nms_of_a_batch_with_more_labels_than_blocks(device: Device, generator: torch.Generator) -> None:
+    count = 70_000
+    corner = torch.rand(count, 2, generator=generator) * 50
+    boxes = torch.cat([corner, corner + 10 + torch.rand(count, 2, generator=generator) * 90], dim=1)
+    scores = torch.rand(count, generator=generator).round(decimals=3)  # with ties
+    idxs = torch.randint(-300, 300, (count,), generator=generator)
+    idxs[::50] = -(2**63)
+    expected = batched_nms(boxes, scores, idxs, 0.5)
+    with device.active():
+        assert torch.equal(batched_nms(*map(device.put, (boxes, scores, idxs)), 0.5).cpu(), expected)
+
+
 @pytest.mark.parametrize("aligned", [False, True])
 @pytest.mark.parametrize("sampling_ratio", [-1, 2])
 def test_roi_align(sampling_ratio: int, aligned: bool, device: Device, generator: torch.Generator) -> None:

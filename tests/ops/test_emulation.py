@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 TESTS = "tests/ops/test_cuda.py"
 
 
-@pytest.mark.timeout(900)  # on a machine that is busy; half a minute of CPU
+@pytest.mark.timeout(900)  # on a machine that is busy; about a minute of CPU
 @pytest.mark.sanitizer
 def test_kernels_equal_the_cpus(tmp_path: Path) -> None:
     result = emulated.run_watched(emulated.build(tmp_path / "kernels.so"), TESTS)
@@ -43,16 +43,16 @@ FAULTS = {
         "Mismatched elements",
     ),
     "a shuffle that not all lanes reach": (
-        "nms.cu",
-        "const unsigned long long word = __shfl_sync",
-        "if (lane == 5) continue;\n        const unsigned long long word = __shfl_sync",
-        "test_nms",
-        "emulation: __shfl_sync at line",
+        "correlation.cu",
+        "sum += __shfl_down_sync(0xffffffffu, sum, step);",
+        "if (task.lane != 5) sum += __shfl_down_sync(0xffffffffu, sum, step);",
+        "test_correlation_lookup",
+        "emulation: __shfl_down_sync at line",
     ),
     "a read of what was not written": (
         "nms.cu",
-        "k.pairs[at] = bits;",
-        "if (bits) k.pairs[at] = bits;",
+        "chunk.pairs[i][word] = bits;",
+        "if (bits) chunk.pairs[i][word] = bits;",
         "test_nms",
         "AssertionError",
     ),

@@ -37,7 +37,7 @@ def test_compiles_from_turing_to_blackwell(capability: int, compiler: Compiler, 
     assert target == f"sm_{capability}"
     code = compiler.compile(program, target)
     assert code.startswith(b"\x7fELF")
-    for kernel in ("NmsWalk_float", "RoiAlignPool_double", "PasteRuns_float", f"zoofleet_ops_abi_{_library.ABI}"):
+    for kernel in ("NmsSuppress_float", "RoiAlignPool_double", "PasteRuns_float", f"zoofleet_ops_abi_{_library.ABI}"):
         assert kernel.encode() in code
 
 

@@ -50,10 +50,6 @@ T shuffle(unsigned mask, const char* what, int line, T value, int lane) {
 }  // namespace emulation
 
 template <typename T>
-T __shfl_sync(unsigned mask, T value, int lane, int line = __builtin_LINE()) {
-    return emulation::shuffle(mask, "__shfl_sync", line, value, lane % 32);
-}
-template <typename T>
 T __shfl_down_sync(unsigned mask, T value, int step, int line = __builtin_LINE()) {
     return emulation::shuffle(mask, "__shfl_down_sync", line, value, emulation::lane_below(step));
 }
@@ -67,12 +63,6 @@ template <typename T>
 T atomicAdd(T* address, T value) {
     const T old = *address;
     *address = old + value;
-    return old;
-}
-template <typename T>
-T atomicOr(T* address, T value) {
-    const T old = *address;
-    *address = old | value;
     return old;
 }
 

@@ -40,8 +40,8 @@ _TICK_SECONDS: Final = 0.25
 
 _MIN_MOVING: Final = 32
 _PACE_SECONDS: Final = 2.0
-"""A queue runs as many downloads as have recently ended in this time, and `_MIN_MOVING` more. That hides latency, but
-does not divide a slow link among so many files that all time out."""
+"""A queue runs as many downloads as the worker has recently ended in this time, and `_MIN_MOVING` more. That hides
+latency, but does not divide a slow link among so many files that all time out."""
 
 _ASSUMED_BYTES: Final = 1024 * 1024
 _AVERAGED_ITEMS: Final = 16
@@ -68,6 +68,7 @@ class Downloads:
         self.stalled_left = _STALLED_PER_SLOT * self._window
         self._threads = ThreadPoolExecutor(2 * self._window, "fetch")
         self._downloader: Downloader | None = None
+        self._pace, self._paced_at = 0.0, time.monotonic()
 
     @property
     def downloader(self) -> Downloader:
@@ -75,6 +76,12 @@ class Downloads:
         if self._downloader is None:
             self._downloader = Downloader(self._window, self._threads, partial(_report, asyncio.get_running_loop()))
         return self._downloader
+
+    def pace(self, ended: int = 0) -> float:
+        """Count downloads that have ended, and return how many recently did in `_PACE_SECONDS`."""
+        now = time.monotonic()
+        self._pace, self._paced_at = self._pace * math.exp((self._paced_at - now) / _PACE_SECONDS) + ended, now
+        return self._pace
 
     def close(self) -> None:
         """Stop all downloads."""
@@ -130,7 +137,6 @@ class DownloadQueue(Generic[_Item]):
         """The bytes of the items that have arrived, until they are taken."""
         self._held_bytes = 0
         self._average_bytes: float = _ASSUMED_BYTES
-        self._pace, self._paced_at = 0.0, time.monotonic()
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -187,13 +193,8 @@ class DownloadQueue(Generic[_Item]):
         """Return how many downloads may start. One always may if there is no other, so that no queue starves."""
         budget, moving = self._shared.budget, self.moving_count
         free = min(_START_SHARE * budget.limit - budget.used, _QUEUE_SHARE * budget.limit - self._held_bytes)
-        allowed = min(_MIN_MOVING + self._pace_now(), free / self._average_bytes)
+        allowed = min(_MIN_MOVING + self._shared.pace(), free / self._average_bytes)
         return max(int(allowed) - moving, not (moving or self._held))
-
-    def _pace_now(self) -> float:
-        now = time.monotonic()
-        self._pace, self._paced_at = self._pace * math.exp((self._paced_at - now) / _PACE_SECONDS), now
-        return self._pace
 
     def _start(self, items: Sequence[_Item], max_bytes: int, budget: ByteBudget | None) -> None:
         fetches = [_Fetch(self, item, self._steps_of(item, max_bytes), budget) for item in items]
@@ -207,7 +208,7 @@ class DownloadQueue(Generic[_Item]):
 
     def _receive(self, fetches: Sequence[_Fetch]) -> None:
         arrived, change = [], -sum(fetch.received for fetch in fetches)
-        self._pace = self._pace_now() + len(fetches)
+        self._shared.pace(len(fetches))
         for fetch in fetches:
             item: Any = fetch.item
             if self._active.get(item) is not fetch:

@@ -5,6 +5,7 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
+from tests.support.marks import reads_incomplete
 from tests.support.scheduler.cluster import answers
 from tests.support.scheduler.queue_steps import MODEL
 from tests.support.waiting import until
@@ -114,6 +115,7 @@ async def test_a_job_that_an_older_scheduler_began_keeps_all_its_files(tmp_path)
 
 
 @pytest.mark.slow
+@reads_incomplete
 async def test_the_counts_survive_a_killed_scheduler(cluster, tmp_path):
     folder = tmp_path / "photos"
     make(folder, [f"{number:03}.{suffix}" for number in range(100) for suffix in ("jpg", "xmp")])

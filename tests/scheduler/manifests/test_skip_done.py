@@ -5,6 +5,7 @@ import os
 from itertools import count
 
 import pytest
+from tests.support.marks import reads_incomplete
 from tests.support.scheduler.queue_steps import MODEL
 from tests.support.scheduler.shards import embedded, parquet_of, rest_of, spec_of, tar_of
 
@@ -51,6 +52,7 @@ def update(folder, files):
 
 
 @pytest.mark.slow
+@reads_incomplete
 async def test_a_second_run_does_the_added_replaced_and_repaired_items(cluster, tmp_path):
     prefixes = (tmp_path.as_uri(), "memory://skip-done")
     scheduler = await cluster.start(uri_prefixes=prefixes, output_prefixes=prefixes)

@@ -249,3 +249,28 @@ def test_deleted_label_maps_of_skipped_items_get_a_warning():
     assert "lacks" not in command(line).err
     min(files("out/label_maps")).unlink()
     assert "out lacks 1 file" in command(line).err
+
+
+def colors_by_item(run):
+    table = run.to_pandas()
+    return sorted(zip(table["item"], table.category.fillna(""), strict=True))
+
+
+@pytest.mark.parametrize(("text", "color"), [("~/in/red.png", "red"), ("\udce9.png", "red"), ("??", "")])
+def test_an_unusual_entry_of_a_list_has_a_row_under_its_text(monkeypatch, tmp_path, text, color):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    save_image(Path("\udce9.png"), "red")
+    run = submit([text, "in/blue.png"], TASK, "~/found")
+    assert colors_by_item(run) == sorted([(text, color), ("in/blue.png", "blue")])
+    assert run.out == str(tmp_path / "found")
+
+
+@pytest.mark.parametrize("output_format", ["jsonl", "delta"])
+def test_a_list_does_not_join_with_the_namesakes_of_another_folder(monkeypatch, tmp_path, output_format):
+    out = tmp_path / "out"
+    options = {"output_format": output_format, "skip_done": [out] if output_format == "jsonl" else []}
+    for color in ("red", "blue"):
+        save_image(tmp_path / color / "a.png", color)
+        monkeypatch.chdir(tmp_path / color)
+        run = submit(["a.png"], TASK, out, **options)
+    assert colors_by_item(run) == [("a.png", "blue"), ((tmp_path / "red/a.png").as_uri(), "red")]

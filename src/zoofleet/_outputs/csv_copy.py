@@ -68,7 +68,8 @@ def data_frame(records: Records) -> pd.DataFrame:
             with suppress(OverflowError, TypeError):
                 frame[name] = values.astype("Int64")
         else:
-            frame[name] = values.infer_objects()
+            with suppress(UnicodeEncodeError):  # Arrow's strings cannot hold a file name that is not UTF-8
+                frame[name] = values.infer_objects()
     return frame
 
 

@@ -101,7 +101,7 @@ def submit(
     Args:
         inputs: a file, folder, glob, URL, bucket, list file or shard; a list or column of paths and URLs; or a
             `Manifest`, which can pass columns through. Each file of a list runs once, and fails if it is missing.
-            In `Run.to_pandas`, its `item` is the text that you gave.
+            In `Run.to_pandas`, its `item` is the text that you gave. Sidecars and archives among media are skipped.
         model: a name such as `resnet50`, `hf://OWNER/REPO`, or a model's file or folder; a task of such a model, to
             set options, as in `Detect("best.onnx", score_threshold=0.25)`; or a list of up to eight. A `VideoTask`
             also says that the inputs are videos.
@@ -126,10 +126,12 @@ def submit(
         OSError: the output cannot be written.
     """
     arguments.check_options(client, annotate, deadline, max_error_share, tenant)
-    given, earlier = arguments.tasks_of(model), arguments.locations_of(skip_done, "skip_done")
+    given = arguments.tasks_of(model)
+    earlier = list(map(arguments.expanded, arguments.locations_of(skip_done, "skip_done")))
     tasks = [each if isinstance(each, VideoTask) else VideoTask(each) for each in given]
     sampled = any(isinstance(each, VideoTask) for each in given)
-    paths, source = _source_of(inputs, sampled=sampled)
+    texts, source = _source_of(inputs, sampled=sampled)
+    paths = list(map(arguments.expanded, texts))
     if client is None and not os.environ.get(ADDRESS_VARIABLE):
         client = latest_local_cluster()
     address = client.address if client else os.environ.get(ADDRESS_VARIABLE, "")
@@ -152,17 +154,18 @@ def submit(
             deadline=deadline.astimezone() if deadline else None,
             max_error_share=max_error_share,
         )
-        return _outcome(destination, run(cluster, request), Spellings(paths if request.is_column else ()))
+        return _outcome(destination, run(cluster, request), Spellings(texts if request.is_column else ()))
 
 
 def _source_of(inputs: object, *, sampled: bool) -> tuple[list[str], list[str] | Manifest]:
-    """Return the locations in the argument `inputs`, and `Request.inputs`."""
+    """Return the locations in the argument `inputs` as they were written, and `Request.inputs`."""
     if isinstance(inputs, Manifest):
         return [inputs.uri], replace(inputs, uri=manifest_uri(inputs.uri))
-    if not (paths := arguments.locations_of(inputs, "inputs")):
+    if not (texts := arguments.locations_of(inputs, "inputs")):
         raise InvalidArgumentError("inputs is empty; accepted: at least one path or URL", "inputs")
+    paths = list(map(arguments.expanded, texts))
     manifest = manifest_among(paths, sampled=sampled)
-    return paths, Manifest(manifest_uri(manifest)) if manifest else paths
+    return texts, Manifest(manifest_uri(manifest)) if manifest else paths
 
 
 def _location(destination: Destination) -> str:

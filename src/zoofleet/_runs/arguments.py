@@ -27,7 +27,7 @@ def is_single(value: object) -> bool:
 
 
 def locations_of(given: object, name: str) -> list[str]:
-    """Return the paths and URIs in an argument, which is one of them, a list or a column."""
+    """Return the paths and URIs in an argument, which is one of them, a list or a column. `~` stays as it is."""
     if not isinstance(given, str) and len(getattr(given, "shape", (0,))) != 1:
         raise _invalid(name, given, "one column of paths or URLs, such as table['path']")
     if is_single(given):
@@ -41,7 +41,12 @@ def location_of(given: object, name: str) -> str:
     if not isinstance(text, str) or not text or "\0" in text:
         hint = ". Drop missing values, and pass images in memory to Client.stream" if name.startswith("inputs") else ""
         raise _invalid(name, given, f"a path or URL{hint}")
-    return os.path.expanduser(str(text))  # noqa: PTH111 - it leaves URIs alone
+    return str(text)
+
+
+def expanded(location: str) -> str:
+    """Return a path or URI with the home directory in place of a leading `~`."""
+    return os.path.expanduser(location)  # noqa: PTH111 - it leaves URIs alone
 
 
 def tasks_of(given: object) -> list[Task | VideoTask]:
@@ -71,7 +76,7 @@ def resolved(cluster: Cluster, tasks: list[VideoTask]) -> list[VideoTask]:
 def destination_of(out: object, output_format: object, address: str) -> Destination:
     """Return the destination of `out` and `output_format`."""
     if not isinstance(out, Output):
-        return Destination.of(location_of(out, "out"), _format(output_format), address)
+        return Destination.of(expanded(location_of(out, "out")), _format(output_format), address)
     if output_format is not None:
         raise _invalid("output_format", output_format, "None if out is an Output, which has its own format")
     return Destination(output=replace(out, uri=to_uri(out.uri)))

@@ -171,7 +171,8 @@ def _find(paths: Sequence[str], named_as: FileKind | None, outputs: Sequence[Pat
 
 
 def _matches_any(path: str) -> bool:
-    return os.path.lexists(path) or any(iglob(path, recursive=True))  # noqa: PTH207 - as the shell does it
+    matches = iglob(path, recursive=True)  # noqa: PTH207 - as the shell does it
+    return os.path.lexists(path) or any(map(os.path.isfile, matches))  # a glob does not search the folders it matches
 
 
 def _is_media_file(path: str) -> bool:

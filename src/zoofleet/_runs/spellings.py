@@ -7,6 +7,7 @@ from pathlib import Path
 
 from zoofleet._outputs.base import Record
 from zoofleet._portable import slashed
+from zoofleet._runs.arguments import expanded
 from zoofleet._runs.inputs import uri_id
 from zoofleet._wire.limits import SEGMENT_ID_BYTES
 from zoofleet._wire.locations import is_uri
@@ -18,20 +19,30 @@ class Spellings:
 
     def __init__(self, locations: Iterable[str] = ()) -> None:
         self._texts: dict[str, list[str]] = {}  # by source, and by each name that a result may have
+        self._sources: dict[str, str] = {}  # of local files, by their text
         sources = LocalSources()
         for text in dict.fromkeys(locations):
             if is_uri(text):
                 key, *names = uri_id(text), uri_id(text, SEGMENT_ID_BYTES)
             else:
-                key, *names = sources.uri(text), text, slashed(Path(text))
+                path = expanded(text)
+                key, *names = sources.uri(path), path, slashed(Path(path))
+                self._sources[text] = key
             texts = self._texts.setdefault(key, [])
             texts.append(text)
             self._texts.update(dict.fromkeys(names, texts))
 
     def apply(self, records: Iterable[Record]) -> Iterator[Record]:
-        """Yield each record once per spelling of its file, or unchanged if the list lacks that file."""
+        """Yield each record once per spelling of its file.
+
+        The record of a file that the list lacks keeps its name. If the list uses that name, it gets its source instead.
+        """
         for record in records:
             key, source = "video" if record.get("video") else "item", record.get("source", "")
             # Another folder's file may have the same relative path. Frames have no source.
-            texts = self._texts.get(source if key == "item" and source.startswith("file:") else record[key])
+            is_file = key == "item" and source.startswith("file:")
+            texts = self._texts.get(source if is_file else record[key])
+            # The source of a pair names both of its files.
+            if is_file and not texts and self._sources.get(record[key], source) not in source:
+                texts = [source]
             yield from (record | {key: text} for text in texts) if texts else [record]

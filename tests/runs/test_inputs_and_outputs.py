@@ -274,3 +274,16 @@ def test_a_list_does_not_join_with_the_namesakes_of_another_folder(monkeypatch, 
         monkeypatch.chdir(tmp_path / color)
         run = submit(["a.png"], TASK, out, **options)
     assert colors_by_item(run) == [("a.png", "blue"), ((tmp_path / "red/a.png").as_uri(), "red")]
+
+
+@pytest.mark.parametrize("out", ["new", "new.csv", "new.parquet"])
+def test_an_output_of_new_results_is_empty_if_nothing_is_new(out):
+    submit("in/red.png", TASK, "all")
+    assert colors_by_item(submit("in", TASK, out, skip_done="all")) == [
+        ("in/blue.png", "blue"),
+        ("in/green.png", "green"),
+    ]
+    submit("in", TASK, "all")
+    run = submit("in", TASK, out, skip_done="all")
+    assert (run.skipped_count, len(run.to_pandas()), read_output(out).num_rows) == (3, 0, 0)
+    assert out != "new.csv" or pd.read_csv(out).empty

@@ -17,7 +17,6 @@ from zoofleet._client.client import pool_of
 from zoofleet._client.incomplete import warn_incomplete
 from zoofleet._local.owning_client import latest_local_cluster
 from zoofleet._outputs import csv_copy
-from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 from zoofleet._portable import path_of
 from zoofleet._runs import arguments
@@ -188,7 +187,7 @@ def _outcome(destination: Destination, report: Report, spellings: Spellings) -> 
         out=out,
         result_count=report.result_count,
         error_count=report.error_count,
-        skipped_count=sum(done_count(job.skipped) for job in report.jobs),
+        skipped_count=report.skipped_count,
         jobs=tuple(report.jobs),
         _spellings=spellings,
         _read=local if destination.is_written_here else partial(_output_records, out),

@@ -85,6 +85,8 @@ def collect(
     report.add_job(job)
     target = f" → {file.path}{extra}"
     if is_last:
+        if report.exit_code == 0 and report.skipped_count:  # nothing is new, which the earlier results would hide
+            file.begin()
         file.finish()
         report.kept_earlier = file.has_earlier
     if file.has_earlier:

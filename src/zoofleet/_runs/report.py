@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from zoofleet import FrameResults, Job
 from zoofleet._outputs.base import Record
+from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._terminal.console import counted, warn
 from zoofleet._terminal.job_status import print_failures
 from zoofleet._values.verdict import why_incomplete
@@ -35,6 +36,11 @@ class Report:
     def exit_code(self) -> int:
         """1 if a result is an error or is missing, else 0."""
         return 1 if self.error_count or self.incomplete else 0
+
+    @property
+    def skipped_count(self) -> int:
+        """The items that an earlier or interrupted run had finished."""
+        return sum(done_count(job.skipped) for job in self.jobs)
 
     def add(self, name: str, error: object = None) -> None:
         """Count a result of an item or video."""

@@ -1,7 +1,10 @@
 """The inputs and outputs that the command and `zoofleet.submit` take, and what they leave alone."""
 
 import io
+import os
 import pickle
+import subprocess
+import sys
 import threading
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -287,3 +290,10 @@ def test_an_output_of_new_results_is_empty_if_nothing_is_new(out):
     run = submit("in", TASK, out, skip_done="all")
     assert (run.skipped_count, len(run.to_pandas()), read_output(out).num_rows) == (3, 0, 0)
     assert out != "new.csv" or pd.read_csv(out).empty
+
+
+@pytest.mark.parametrize("encoding", ["ascii", "latin-1"])
+def test_a_run_finishes_if_its_locale_cannot_print_the_summary(encoding):
+    line = [sys.executable, "-m", "zoofleet", *f"submit in -m {CLASSIFIER} --top-k 1 --out found.csv".split()]
+    subprocess.run(line, env=os.environ | {"PYTHONIOENCODING": encoding}, capture_output=True, check=True, timeout=60)
+    assert sorted(pd.read_csv("found.csv").category) == COLORS

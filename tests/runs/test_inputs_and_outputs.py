@@ -3,6 +3,7 @@
 import io
 import os
 import pickle
+import shutil
 import subprocess
 import sys
 import threading
@@ -297,3 +298,48 @@ def test_a_run_finishes_if_its_locale_cannot_print_the_summary(encoding):
     line = [sys.executable, "-m", "zoofleet", *f"submit in -m {CLASSIFIER} --top-k 1 --out found.csv".split()]
     subprocess.run(line, env=os.environ | {"PYTHONIOENCODING": encoding}, capture_output=True, check=True, timeout=60)
     assert sorted(pd.read_csv("found.csv").category) == COLORS
+
+
+@pytest.mark.parametrize("name", ["shop.csv", "shop.parquet", "shop.jsonl"])
+def test_a_file_of_the_user_is_not_replaced(name):
+    products = pd.DataFrame({"item": ["in/red.png"], "model": ["T-1"], "price": [3]})
+    products.to_csv("shop.csv", index=False)
+    products.to_parquet("shop.parquet")
+    products.to_json("shop.jsonl", orient="records", lines=True)
+    job, before = submit("in", TASK).jobs[0].name, files()
+    with pytest.raises(UsageError, match="is not a file of results"):
+        submit(products["item"], TASK, name)
+    for line in (f"submit in -m {CLASSIFIER}", f"jobs results {job}", "jobs results out"):
+        with pytest.raises(BadParameter, match="is not a file of results"):
+            command(f"{line} --out {name}")
+    assert files() == before
+
+
+@pytest.mark.parametrize("name", ["found.csv", "found.parquet", "found.jsonl"])
+def test_a_file_without_its_folder_is_replaced_only_by_a_success(name):
+    def rerun(paths):
+        shutil.rmtree(f"{name}-files")
+        return submit(paths, TASK, name)
+
+    save_video(Path("a.mp4"), ["blue"])
+    Path(name).touch()
+    submit(["gone.png"], TASK, name)
+    assert rerun(["lost.png"]).error_count == 1
+    rerun(["a.mp4"])
+    good = Path(name).read_bytes()
+    for run in (rerun, partial(submit, model=TASK, out=name)):
+        with pytest.raises(IncompleteRunError, match="keeps its earlier results"):
+            run(["gone.png"])
+        assert Path(name).read_bytes() == good
+    rerun(["in/red.png"])
+    assert read_output(name)["item"].to_pylist() == ["in/red.png"] and Path(name).read_bytes() != good
+
+
+@pytest.mark.parametrize("name", ["copy.csv", "copy.parquet", "copy.jsonl"])
+def test_an_export_replaces_an_earlier_export(name):
+    save_video(Path("a.mp4"), ["blue"])
+    for path in ("gone.png", "a.mp4", "in/red.png", "in/blue.png"):
+        submit([path], TASK)
+        command(f"jobs results out --out {name}")
+    read = {".csv": pd.read_csv, ".parquet": pd.read_parquet, ".jsonl": partial(pd.read_json, lines=True)}
+    assert read[Path(name).suffix](name)["item"].tolist() == ["in/blue.png"]

@@ -16,6 +16,7 @@ from zoofleet._outputs.base import Record
 from zoofleet._outputs.downloads import Downloads
 from zoofleet._outputs.json_lines import entries_of
 from zoofleet._outputs.records import frame_rows, record_of
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._portable import path_of, shell_word
 from zoofleet._runs.destination import Destination
@@ -23,6 +24,7 @@ from zoofleet._runs.folders import copies
 from zoofleet._runs.folders.annotated_video import AnnotatedVideos
 from zoofleet._runs.queueing import QueuedJob
 from zoofleet._runs.report import Report
+from zoofleet._runs.single_files import has_success
 from zoofleet._runs.submission import Submission
 from zoofleet._terminal.answers import FEW_ITEMS, Answers
 from zoofleet._terminal.console import Bar, counted, escape, expected_results, job_state, notice, progress, stdout
@@ -106,6 +108,9 @@ def collect(
 
 def finish_folder(client: Client, destination: Destination, report: Report, earlier: Unfinished | None) -> None:
     """Update the copies of a closed folder, and its marker. `earlier` is the marker from before the run."""
+    if not report.kept_earlier and _would_lose_results(destination, report):
+        report.kept_earlier = True
+        notice(f"Nothing succeeded, so {destination.file} keeps its earlier results.")
     if not report.kept_earlier:
         copies.update(destination, client, report.jobs[0].tasks, report.jobs[0].tenant)
     if report.incomplete or not all(job.finished for job in report.jobs):
@@ -115,6 +120,13 @@ def finish_folder(client: Client, destination: Destination, report: Report, earl
     else:
         Unfinished.remove(destination.folder)
         Downloads(destination.folder).remove()
+
+
+def _would_lose_results(destination: Destination, report: Report) -> bool:
+    """Return whether a failed run would replace good results in a single file whose folder was deleted."""
+    if destination.file is None or report.exit_code == 0 or has_success(destination.folder / RESULTS_FILE):
+        return False
+    return has_success(destination.file)
 
 
 def ended_job(client: Client, name: str) -> Job:

@@ -31,6 +31,7 @@ from zoofleet._runs.formats import Format
 from zoofleet._runs.interrupts import interruptible
 from zoofleet._runs.queueing import QueuedJob
 from zoofleet._runs.report import Report
+from zoofleet._runs.single_files import check_is_replaceable
 from zoofleet._terminal.console import counted, warn
 from zoofleet.errors import UsageError
 
@@ -47,6 +48,8 @@ def save_job(
     job, report, earlier = client.get_job(name), Report(), Unfinished.read(destination.folder)
     if not copies.can_write(destination, job.tasks):
         destination = replace(destination, copy=None)
+    if destination.file is not None:
+        check_is_replaceable(destination.file)
     pictures = _local_picture if annotate or annotate_limit is not None else None
     writer = ResultWriter(destination.folder, pictures, merges=job.is_second_run, picture_limit=annotate_limit)
     with interruptible(name), closing(writer):
@@ -110,6 +113,8 @@ def _export_target(location: str, form: Format, destination: Destination) -> Pat
     is_among_results = (destination.file is None or target == results) and results.exists() and not is_own_copy
     if is_among_results or folder_of_file(target).exists() or os.path.realpath(target) == source:
         raise UsageError(f"{target} would replace or mix with stored results; pass another file as --out")
+    if destination.file is not None:
+        check_is_replaceable(target)
     target.parent.mkdir(parents=True, exist_ok=True)
     return target
 

@@ -22,6 +22,7 @@ from zoofleet._runs.identity import RunIdentity
 from zoofleet._runs.inputs import Selection, are_clips, choose
 from zoofleet._runs.output_models import named_for_output
 from zoofleet._runs.sending import is_larger
+from zoofleet._runs.single_files import check_is_replaceable
 from zoofleet._runs.tables import with_prune_scope
 from zoofleet._wire.locations import is_uri
 
@@ -162,6 +163,8 @@ def prepare(cluster: Cluster, request: Request) -> Submission:
         output = with_prune_scope(output, inputs, found)
     elif destination.is_written_here and merges and _wants_all_annotated(request):
         done.append(AnnotatedOutput(destination.folder))
+    if destination.file is not None:
+        check_is_replaceable(destination.file)
 
     return Submission(
         identity=request.identity,

@@ -1,0 +1,69 @@
+"""Tells what the file of `--out NAME.csv`, `.parquet` or `.jsonl` has, before a run replaces it.
+
+The file's own content decides, because users may delete the folder beside it.
+"""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zoofleet._outputs.csv_copy import file_records
+from zoofleet._outputs.updates.earlier_outputs import folder_of_file
+from zoofleet.errors import UsageError
+
+_CSV_COLUMNS: Final = frozenset({"model", "category", "score", "error"})
+_PARQUET_COLUMNS: Final = frozenset({"model", "task", "error"})
+
+
+def check_is_replaceable(file: Path) -> None:
+    """Raise UsageError if a file has content that is no run's results, such as the list that the inputs came from."""
+    if not file.is_file() or not file.stat().st_size or folder_of_file(file).is_dir():
+        return
+    try:
+        next(_successes(file), None)
+    except (ValueError, csv.Error):
+        raise UsageError(
+            f"the output {str(file)!r} exists, and is not a file of results; choose another name, or delete it"
+        ) from None
+
+
+def has_success(file: Path) -> bool:
+    """Return whether a file has a result that is no error."""
+    with suppress(FileNotFoundError, ValueError, csv.Error):
+        return any(_successes(file))
+    return False
+
+
+def _successes(file: Path) -> Iterator[bool]:
+    """Yield whether each row is a success, or raise ValueError or csv.Error if the rows are not results."""
+    read = {".csv": _csv_successes, ".parquet": _parquet_successes}.get(file.suffix.lower(), _line_successes)
+    return read(file)
+
+
+def _csv_successes(file: Path) -> Iterator[bool]:
+    with file.open(encoding="utf-8-sig", errors="replace", newline="") as text:
+        rows = csv.DictReader(text)
+        if not _CSV_COLUMNS.issubset(rows.fieldnames or ()):
+            raise ValueError("the columns are not those of results")
+        yield from (not row["error"] for row in rows)
+
+
+def _parquet_successes(file: Path) -> Iterator[bool]:
+    from pyarrow import parquet
+
+    with parquet.ParquetFile(file) as table:
+        if not _PARQUET_COLUMNS.issubset(table.schema_arrow.names):
+            raise ValueError("the columns are not those of results")
+        for batch in table.iter_batches(columns=["error"]):
+            yield from batch["error"].is_null().to_pylist()
+
+
+def _line_successes(file: Path) -> Iterator[bool]:
+    for record in file_records(file):
+        if "model" not in record or not record.keys() & {"task", "error"}:
+            raise ValueError("a line is not a result")
+        yield not record.get("error")

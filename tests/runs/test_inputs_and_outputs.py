@@ -1,6 +1,7 @@
 """The inputs and outputs that the command and `zoofleet.submit` take, and what they leave alone."""
 
 import io
+import json
 import os
 import pickle
 import shutil
@@ -295,9 +296,14 @@ def test_an_output_of_new_results_is_empty_if_nothing_is_new(out):
 
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1"])
 def test_a_run_finishes_if_its_locale_cannot_print_the_summary(encoding):
-    line = [sys.executable, "-m", "zoofleet", *f"submit in -m {CLASSIFIER} --top-k 1 --out found.csv".split()]
-    subprocess.run(line, env=os.environ | {"PYTHONIOENCODING": encoding}, capture_output=True, check=True, timeout=60)
-    assert sorted(pd.read_csv("found.csv").category) == COLORS
+    def run(line):
+        environment = os.environ | {"PYTHONIOENCODING": encoding}
+        return subprocess.check_output([sys.executable, "-m", "zoofleet", *line.split()], env=environment, timeout=60)
+
+    save_image(Path("café.png"), "red")
+    run(f"submit café.png -m {CLASSIFIER} --top-k 1 --out found.csv")
+    assert pd.read_csv("found.csv").category.tolist() == ["red"]
+    assert json.loads(run("jobs results found.csv"))["item"] == "café.png"
 
 
 @pytest.mark.parametrize("name", ["shop.csv", "shop.parquet", "shop.jsonl"])

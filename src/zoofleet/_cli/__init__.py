@@ -162,7 +162,8 @@ def app() -> None:
             if isinstance(stream, io.TextIOWrapper):  # pipes and files would get the code page, such as cp1252
                 stream.reconfigure(encoding="utf-8", errors=stream.errors)
     elif isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
-        sys.stdout.reconfigure(errors="backslashreplace")  # as standard error does, or a summary would end the run
+        # The locale may lack characters of summaries and results. Escapes in a pipe would be invalid JSON.
+        sys.stdout.reconfigure(encoding=None if sys.stdout.isatty() else "utf-8", errors="backslashreplace")
     skip_final_collection()
     named = [name for name in sys.argv[1:2] if name in _PANEL_OF]
     try:

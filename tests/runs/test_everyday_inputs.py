@@ -46,6 +46,12 @@ client, predictor, held = zoofleet.Client(address), Predictor(model, address=add
 for work in (inherited, new, predicted, submitted, awaited):
     assert in_child(work) == work() == in_child(work) == "red", work
 
+for _ in range(20):  # gRPC is still shutting down after a client has closed
+    new()
+    if not (child := os.fork()):
+        os._exit(new() != "red")
+    assert os.waitpid(child, 0)[1] == 0
+
 results = client.stream(model, ["a.png"] * 50)
 next(results)
 for work in (inherited, new, predicted, submitted, awaited):

@@ -67,9 +67,14 @@ class _LoopThread:
         self._lock.acquire()
         if self._calls or any(each.ag_frame for each in self.iterators) or forks.is_broken:
             return
-        if any(client._connected for client in self.clients):
-            with suppress(FailedPreconditionError):
+        if self._loop is None:
+            return
+        with suppress(FailedPreconditionError):
+            if any(client._connected for client in self.clients):
                 self.run(self._disconnect)
+            forks.wait_for_shutdown()
+            # The loop's thread may still be finalizing gRPC, under a lock that the child would wait for forever.
+            self.run(lambda: asyncio.sleep(0))
 
     def after_fork(self) -> None:
         self._lock.release()

@@ -10,11 +10,13 @@ import gc
 import os
 import sys
 import threading
+import time
 from typing import Final, NoReturn, Protocol
 from weakref import WeakSet
 
 from zoofleet.errors import FailedPreconditionError
 
+_SHUTDOWN_SECONDS: Final = 2.0
 _REFUSAL: Final = (
     "gRPC cannot run in this process, which was forked while its parent had an AsyncClient or an unfinished call; "
     "start processes with 'spawn', as in multiprocessing.get_context('spawn').Pool() or "
@@ -31,6 +33,10 @@ class Unusable:
 
     def __getattr__(self, name: str) -> NoReturn:
         raise FailedPreconditionError(_REFUSAL)
+
+
+def _is_polling() -> bool:
+    return any("_poll_wrapper" in each.name for each in threading.enumerate())
 
 
 class _Forks:
@@ -52,8 +58,17 @@ class _Forks:
         if self.is_broken:
             raise FailedPreconditionError(_REFUSAL)
 
+    def wait_for_shutdown(self) -> None:
+        """Give the polling thread time to end. It outlives the last connection until all calls are finalized."""
+        deadline = time.monotonic() + _SHUTDOWN_SECONDS
+        while _is_polling() and time.monotonic() < deadline:
+            gc.collect()  # channels and calls are in reference cycles
+            if self.connections:
+                return
+            time.sleep(0.005)
+
     def _is_in_use(self) -> bool:
-        return bool(self.connections) or any("_poll_wrapper" in each.name for each in threading.enumerate())
+        return bool(self.connections) or _is_polling()
 
     def before(self) -> None:
         self._was_in_use = True  # if this is interrupted, the fork still happens

@@ -37,4 +37,6 @@ class Outbox:
 
         if encoded or is_large(result):
             # A cancelled segment must not leave half a file in a stream that others share.
-            await asyncio.shield(self.write(await asyncio.to_thread(detached)))
+            writing = asyncio.ensure_future(self.write(await asyncio.to_thread(detached)))
+            writing.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may wait
+            await asyncio.shield(writing)

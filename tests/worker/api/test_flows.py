@@ -1,5 +1,7 @@
 """The working size of flows, and their files."""
 
+import asyncio
+import gc
 import io
 import pickle
 import shutil
@@ -23,6 +25,8 @@ from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
 from zoofleet.errors import DataLossError, ItemTooLargeError
 from zoofleet.scheduler.queue.recent_results import Newest
 from zoofleet.scheduler.queue.records import LeasedItem, ReadyResult
+from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.outbox import Outbox
 
 RAFT = "raft_small@random"
 FIELD = np.random.default_rng(0).normal(0, 30, (2, 37, 53)).astype(np.float32)
@@ -123,3 +127,23 @@ def test_the_status_page_skips_large_results(size):
     newest, result = Newest(is_wanted=True), ReadyResult(0, False, bytes(size))
     newest.add(SimpleNamespace(tenant="a", job_id="b"), [(LeasedItem(0, "c", b"item"), result)])
     assert not newest.of("a")
+
+
+async def test_a_write_that_fails_after_its_segment_is_cancelled_logs_nothing(caplog):
+    started, closed = asyncio.Event(), asyncio.Event()
+
+    async def write(_):
+        started.set()
+        await closed.wait()
+        raise ConnectionError
+
+    outbox, result = Outbox(SimpleNamespace(write=write)), vision_pb2.Result(flow={"width": 1, "height": 1})
+    sending = asyncio.create_task(outbox.send_file(lambda _: "name", result, b"file"))
+    await started.wait()
+    sending.cancel()
+    await asyncio.wait([sending])
+    closed.set()
+    del sending
+    await asyncio.sleep(0.01)
+    gc.collect()
+    assert not caplog.records

@@ -81,6 +81,7 @@ def video(
     """
     cluster_of(context).start_early()
     from zoofleet import EstimateFlow, Segment
+    from zoofleet._runs.disk_estimate import video_disk_warning
     from zoofleet._runs.folders.annotated_video import AnnotatedVideo, regions_of
     from zoofleet._runs.folders.video_results import FrameWriter, open_results, with_damage
     from zoofleet._runs.report import Report
@@ -95,6 +96,8 @@ def video(
         warn_unused(context, "without --live", "max_delay")
     elif any(isinstance(each.task, Segment | EstimateFlow) for each in tasks):
         warn("the label maps and flows of a live source are only summarized; to store them, analyze a recording")
+    if file is not None and not live and (warning := video_disk_warning(file, tasks, out, max_frames)):
+        warn(warning)
     if annotate and (live or file is None):
         warn_unused(context, "on a live source, a URI or a pipe", "annotate")
     with ExitStack() as stack:

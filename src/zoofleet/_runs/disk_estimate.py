@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -33,6 +34,16 @@ def disk_warning(submission: Submission) -> str:
     if submission.manifest is not None and submission.files.manifest_has_videos:
         videos = [path_of(submission.manifest.uri)]
     size = sum(_total(videos, partial(_of_video, each)) + _total(pairs, partial(_of_pair, each.task)) for each in tasks)
+    return _warning(size, location)
+
+
+def video_disk_warning(video: Path, tasks: Sequence[VideoTask], folder: Path, max_frames: int = 0) -> str:
+    """Return the same for one video, of which at most `max_frames` are analyzed unless that is 0."""
+    sizes = [partial(_of_video, each, most=max_frames or math.inf) for each in tasks if _is_flow(each.task)]
+    return _warning(sum(_total([str(video)], size_of) for size_of in sizes), str(folder))
+
+
+def _warning(size: float, location: str) -> str:
     folder = Path(location).absolute()
     with suppress(OSError, StopIteration):
         disk = shutil.disk_usage(next(filter(Path.exists, (folder, *folder.parents))))
@@ -62,7 +73,7 @@ def _of_pair(task: Task, path: str) -> float:
         return _of_flow(task, image.height, image.width)
 
 
-def _of_video(task: VideoTask, path: str) -> float:
+def _of_video(task: VideoTask, path: str, most: float = math.inf) -> float:
     from zoofleet._media.video.cutting import read_index
 
     with Path(path).open("rb") as file:
@@ -70,7 +81,7 @@ def _of_video(task: VideoTask, path: str) -> float:
     count = float(index.is_key.sum()) if task.key_frames else len(index) / task.frame_step
     if task.frames_per_second:
         count = min(count, task.frames_per_second * float(index.seconds[-1]))
-    return max(count - 1, 0) * _of_flow(task.task, index.codec.height, index.codec.width)
+    return max(min(count, most) - 1, 0) * _of_flow(task.task, index.codec.height, index.codec.width)
 
 
 def _of_flow(task: Task, height: int, width: int) -> int:

@@ -320,6 +320,9 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
         scope, files, start = f"results {job.job_id}", self._queue.attachments, 0
         has_saved = request.accepts_attachments and request.saved_cursor and job.output is None
         saved = pages.decode_number("saved_cursor", scope, request.saved_cursor) if has_saved else 0
+        # Refused before any result, with which a command would replace the folder that has the only copy.
+        if job.output is None and results and max(saved, results[0].position - 1) < job.dropped_files:
+            raise _dropped(job)
         respond = partial(_responses, scope=scope, prefix="", in_batches=request.accepts_batches)
         for place, stored in enumerate(results if job.has_attachments else ()):
             if stored.position <= saved or (result := _attached(job, stored)) is None:

@@ -33,7 +33,7 @@ from zoofleet._runs.queueing import QueuedJob
 from zoofleet._runs.report import Report
 from zoofleet._runs.single_files import check_is_replaceable
 from zoofleet._terminal.console import counted, warn
-from zoofleet.errors import UsageError
+from zoofleet.errors import FailedPreconditionError, UsageError
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -54,7 +54,14 @@ def save_job(
     writer = ResultWriter(destination.folder, pictures, merges=job.is_second_run, picture_limit=annotate_limit)
     with interruptible(name), closing(writer):
         writer.file.mark_unfinished(Unfinished())
-        collect(client, QueuedJob(job), writer, report, follow=follow)
+        try:
+            collect(client, QueuedJob(job), writer, report, follow=follow)
+        except FailedPreconditionError:  # the cluster has dropped the results, and this folder may be their copy
+            if writer.file.has_earlier and earlier is not None:
+                earlier.write(destination.folder)
+            elif writer.file.has_earlier:
+                Unfinished.remove(destination.folder)
+            raise
     finish_folder(client, destination, report, earlier)
     return report
 

@@ -64,6 +64,18 @@ class Downloads:
         return self._folder / hashlib.sha256(name.encode()).hexdigest()[:32]  # a server must not choose paths
 
 
+class EndOfDownloadsError(Exception):
+    """A reader of `SavedDownloads` has reached an attachment that is not saved yet."""
+
+
+class SavedDownloads(Downloads):
+    """Downloads that take no new files, to check the saved ones."""
+
+    def save(self, name: str, blocks: Iterable[bytes | memoryview]) -> None:
+        """Raise EndOfDownloadsError."""
+        raise EndOfDownloadsError(name)
+
+
 def link(download: Path, path: Path) -> None:
     """Give a download its name among the results."""
     path.unlink(missing_ok=True)

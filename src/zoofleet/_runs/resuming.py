@@ -7,13 +7,15 @@ because only the cluster has the segments of an unfinished video. So is a job wh
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from zoofleet import Client, Job, JobState, Videos
+from zoofleet import Client, EstimateFlow, Job, JobState, Segment, Videos
 from zoofleet._client.client import result_batches
+from zoofleet._outputs.downloads import EndOfDownloadsError, SavedDownloads
 from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._outputs.updates.identity import Entry
 from zoofleet._outputs.updates.merged_results import FolderResults
@@ -29,7 +31,7 @@ from zoofleet._runs.submission import Submission
 from zoofleet._terminal.console import counted, notice, warn
 from zoofleet._values.segment_items import span_of
 from zoofleet._wire.sources import LocalSources
-from zoofleet.errors import JobNotFoundError, PermissionDeniedError
+from zoofleet.errors import DataLossError, FailedPreconditionError, JobNotFoundError, PermissionDeniedError
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,8 @@ class _Step(Enum):
     """It runs to its end, and a new job skips its results."""
     STOP = auto()
     """It is cancelled, and a new job skips its results."""
+    DISCARD = auto()
+    """It is cancelled, and its results cannot be read again."""
     LEAVE = auto()
     """It has work that this run would not do."""
 
@@ -123,6 +127,10 @@ class _Takeover:
 
     def step_for(self, job: Job, *, is_empty: bool) -> _Step:
         """Decide on one of the interrupted run's jobs. `is_empty` says whether the folder has no results."""
+        step = self._step_with_files(job, is_empty=is_empty)
+        return _Step.DISCARD if step is not _Step.LEAVE and self._has_lost_files(job) else step
+
+    def _step_with_files(self, job: Job, *, is_empty: bool) -> _Step:
         has_lost_skipped = done_count(job.skipped) and is_empty  # `rm out/*` leaves the marker
         if not (ended_early(job) or has_lost_skipped):
             if self._is_unchanged(job):
@@ -142,12 +150,26 @@ class _Takeover:
             notice(f"Resuming {job.name}. A second job then checks for new, changed and failed files.")
             collect(self.client, self._as_queued(job), writer, Report(), self.submission)
             return None
+        if step is _Step.DISCARD:
+            notice(f"Saved flows or label maps of {job.name} are missing, so its unfinished inputs start again.")
         if not job.finished:
             self.client.cancel_job(job.name)
             notice(f"Cancelled the rest of {job.name}, which this run takes over.")
-        if self.can_skip and not job.of_videos:
+        if step is _Step.STOP and self.can_skip and not job.of_videos:
             collect_missing(self.client, job, writer)
         return None
+
+    def _has_lost_files(self, job: Job) -> bool:
+        """Return whether an attachment can be read neither from the folder's downloads nor from the cluster."""
+        if not any(isinstance(task, EstimateFlow | Segment) for task in job.tasks):
+            return False
+        downloads = SavedDownloads(self.submission.destination.folder)
+        try:
+            with suppress(EndOfDownloadsError):
+                deque(result_batches(self.client, job.name, follow=False, downloads=downloads), maxlen=0)
+        except (DataLossError, FailedPreconditionError):
+            return True
+        return False
 
     def _is_unchanged(self, job: Job) -> bool:
         if not self.marker.videos or self.marker.videos != self.earlier.videos:

@@ -1,8 +1,10 @@
 """Flows and label maps of many times the quotas reach their destination, while processes are killed."""
 
+import shutil
 import subprocess
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import av
 import numpy as np
@@ -124,6 +126,42 @@ def test_a_folder_resumes_after_the_cluster_has_dropped_its_flows(cluster, clien
     block_until(lambda: len(list(cluster.folder.glob("blobs/*/results/*/*"))) < FLOWS / 3, "saved flows stay")
 
 
+@pytest.mark.parametrize("loss", ["folder", "contents", "other reader"])
+def test_a_run_starts_again_if_its_saved_flows_are_lost(client, loss):
+    line = f"submit ../clips -m {FLOW} --out out"
+    kill_after(25, start(line))
+    (job,) = client.list_jobs()
+    if loss == "folder":
+        shutil.rmtree("out/.zoofleet-downloads")
+    elif loss == "contents":  # as after a power failure
+        for path in Path("out/.zoofleet-downloads").iterdir():
+            if path.stat().st_nlink > 1:
+                path.unlink()
+                path.touch()
+    else:
+        shutil.copytree("out", "copy")
+        assert command(f"jobs results {job.name} --follow --out copy").code == 0
+    ran = command(line)
+    assert ran.code == 0, ran.err
+    assert client.get_job(job.name).finished
+    check_flows(FLOWS)
+
+
+def test_reading_a_job_again_keeps_the_only_copy_of_its_flows(client):
+    Path("photos").mkdir()
+    for level in range(24):  # the first flows are too small to be dropped
+        Image.new("L", (16, 16) if level < 12 else (400, 400), level).save(f"photos/{level // 12}-{level:02}.png")
+    command(f"submit photos -m {FLOW} --no-annotate --out out")
+    (job,) = client.list_jobs()
+    before = read_output("out"), sorted(flow_files())
+    assert len(before[1]) == 23
+    with pytest.raises(FailedPreconditionError, match="only in the folder"):
+        list(result_batches(client, job.name, follow=False))
+    assert start(f"jobs results {job.name} --annotate --out out").wait() == 1
+    assert len(flow_files()) == 23
+    assert (read_output("out"), sorted(flow_files())) == before
+
+
 @pytest.mark.parametrize("inputs", ["../clips", "--manifest ../clips/*.mp4"])
 def test_a_table_gets_each_flow_once(cluster, client, inputs):
     with start(f"submit {inputs} -m {FLOW} --output-format delta --output-uri out") as running:
@@ -154,6 +192,13 @@ def test_other_readers_get_whole_results(cluster, client, encoding, has_output):
     ((segment,),) = result_batches(client, job.name, follow=False)
     assert segment.segment.frames[1].results[0].flow.encoding == encoding.value
     assert list(client.watch_job(job.name))[-1].state is JobState.SUCCEEDED
+
+
+@pytest.mark.parametrize(("options", "is_warned"), [("", True), ("--max-frames 3", False)])
+def test_video_warns_if_its_flows_exceed_the_disk(client, options, is_warned, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1e9, free=5 * 8 * SIDE**2))
+    ran = command(f"video ../clips/0.mp4 -m {FLOW} --no-annotate {options}")
+    assert (ran.code, "the flows of all inputs take" in ran.err) == (0, is_warned)
 
 
 def test_a_job_that_nobody_saves_fails_at_the_quota(cluster, client):

@@ -42,7 +42,7 @@ from zoofleet.scheduler.jobs.table_models import table_namings
 from zoofleet.scheduler.jobs.unnamed_media import UnnamedMedia
 from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
 from zoofleet.scheduler.manifests.anchors import find_anchor
-from zoofleet.scheduler.manifests.reader import check_manifest
+from zoofleet.scheduler.manifests.reader import check_manifest, with_final_slash
 from zoofleet.scheduler.manifests.selection import check_earlier_outputs, expand_patterns
 from zoofleet.scheduler.outputs.checks import DELTA, check_models, check_output, checked_output
 from zoofleet.scheduler.outputs.folder import Folder
@@ -336,12 +336,13 @@ class Upload:
         self._joiner.finish()
         if not uri or self._staged or self._batch or self._skipped.dropped:
             raise InvalidArgumentError(f"manifest_uri {uri[:200]!r}; accepted: a URI in place of all items")
+        self._items_digest = chained("manifest", uri, b"")
         if not self._known:  # else that job was made, whatever has become of its manifest
             config = self._config
             storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes).of(self._spec.tenant)
             job = jobs_pb2.Job()
             job.CopyFrom(self._spec)
-            job.manifest_uri = uri
+            job.manifest_uri = uri = await with_final_slash(storage, uri)
             self._has_shards = await check_manifest(storage, job, config)
             self._anchor = await find_anchor(storage, job, config)
             if job.columns and job.output.format == DELTA:  # now they have types
@@ -349,7 +350,6 @@ class Upload:
             if self._has_shards:  # 0.3 chooses other columns, and knows neither braces nor lists of shards
                 self._spec.feature_level = max(job.feature_level, _SHARD_LEVEL)
         self._spec.manifest_uri = uri
-        self._items_digest = chained("manifest", uri, b"")
 
     @property
     def _progress(self) -> Progress:

@@ -25,6 +25,7 @@ from zoofleet._storage.calls import progress
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.listed_ahead import ListedAhead
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.reading.turns import read_within_budget
@@ -56,6 +57,7 @@ class Estimate:
         config: the scheduler's limits and times.
         surveys: limits the surveys that run at once.
         on_change: called when the survey has made progress.
+        ahead: the reader's listing of a bucket. Its count is a lower bound until it has reached the end.
     """
 
     def __init__(
@@ -65,7 +67,9 @@ class Estimate:
         config: SchedulerConfig,
         surveys: asyncio.Semaphore,
         on_change: Callable[[], None],
+        ahead: ListedAhead | None,
     ) -> None:
+        self._ahead = ahead
         self._storage = storage
         self._spec = job.spec
         self._table_version = job.table_version
@@ -87,13 +91,14 @@ class Estimate:
     @property
     def unread(self) -> int | None:
         """The items after those that were noted; None while that is unknown."""
+        total = self._entries or (self._ahead.item_count if self._ahead and self._task else 0)
         if not self._shard:
-            entries = self._entries - self._place - 1
+            entries = total - self._place - 1
         elif sizes := self._sizes.get(hash(self._shard)):
             entries = max(sizes[0] * self._density.value - self._place - 1, 0) + sizes[1] * self._density.value
         else:
             return None
-        return max(round(entries * self._share.value), 0) if self._entries or self._shard else None
+        return max(round(entries * self._share.value), 0) if total or self._shard else None
 
     def note(self, first: int, items: Sequence[StagedItem]) -> None:
         """Take in the items that the job has got, from the index `first` on."""
@@ -123,9 +128,14 @@ class Estimate:
                 return
 
     def start(self) -> None:
-        """Start the survey unless it has started, or start it again if the reader has passed all of its shards."""
-        if self._task is None or (self._task.done() and len(self._sizes) == _MAX_SHARDS and self.unread is None):
+        """Start the survey unless it has started, or start it again if it has stopped short of the manifest's end."""
+        has_passed_shards = len(self._sizes) == _MAX_SHARDS and self.unread is None
+        if self._task is None or (self._task.done() and (has_passed_shards or self._can_advance)):
             self._task = asyncio.create_task(self._run())
+
+    @property
+    def _can_advance(self) -> bool:
+        return self._ahead is not None and self._ahead.can_advance
 
     def stop(self) -> None:
         """Stop the survey."""
@@ -144,12 +154,16 @@ class Estimate:
                     survey.cancel()
             if (error := survey.exception()) is not None:  # the reader reports it when it gets there
                 _log.info("cannot estimate the size of a manifest: %s", type(error).__name__)
-            if not isinstance(error, UnavailableError):
+            would_restart = error is not None and self._can_advance
+            if not (isinstance(error, UnavailableError) or would_restart):
                 return
             await asyncio.sleep(_RETRY_SECONDS)
 
     def _survey(self) -> None:
         uri, cursor, shard = self._spec.manifest_uri, self._cursor, self._shard
+        if self._ahead is not None and is_listing(uri) and not cursor:
+            self._ahead.advance()
+            return
         listing = Listing(self._storage, self._spec, choices=Choices(self._spec, table_version=self._table_version))
         files = listing.files(cursor) if cursor or is_listing(uri) else iter([uri])
         if shard:

@@ -32,6 +32,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.manifests.anchors import UnseenSourceError, require_source
 from zoofleet.scheduler.manifests.estimate import Estimate
+from zoofleet.scheduler.manifests.listed_ahead import ListedAhead
 from zoofleet.scheduler.manifests.paging import PagedReader
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.queue.folder_marks import UnsharedFolderError, require_shared
@@ -81,6 +82,7 @@ class Reading:
         surveys: limits the estimates that are made at once.
         scheduler: this scheduler's name.
         suspects: held by a job that is read after a scheduler's death, so that the next one is not blamed on others.
+        listings: the open listings of buckets.
     """
 
     queue: Queue
@@ -92,6 +94,7 @@ class Reading:
     turns: Turns = field(default_factory=Turns)
     surveys: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_SURVEYS))
     suspects: asyncio.Lock = field(default_factory=asyncio.Lock)
+    listings: set[ListedAhead] = field(default_factory=set)
 
 
 class DeathGuard:
@@ -167,12 +170,15 @@ class Feed:
         self._outputs = Storage(reading.config.output_prefixes).of(job.spec.tenant)
         self._hindered_since: float | None = None
         self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
-        self.estimate = Estimate(self._inputs, job, reading.config, reading.surveys, change.set)
+        self._ahead = reader.listing.list_ahead(reading.listings) if reader.listing else None
+        self.estimate = Estimate(self._inputs, job, reading.config, reading.surveys, change.set, self._ahead)
 
     async def aclose(self) -> None:
         """Close the manifest."""
         self._reader.rest()
         self.estimate.stop()
+        if self._ahead is not None:
+            self._ahead.close()
         await self._guard.end()
 
     @asynccontextmanager
@@ -284,6 +290,8 @@ class Feed:
         may_pass = isinstance(error, UnavailableError) or getattr(error, "retry_after", None) is not None
         if isinstance(error, PermissionDeniedError) and self._job.spec.manifest_uri.partition(":")[0] in BUCKETS:
             may_pass = bool(self._reader.first or self._job.mode)  # it was readable, so the credentials have changed
+        if isinstance(error, ThrottledError) and error.retry_after > self._config.load_timeout:
+            may_pass = False
         if self._hindered_since is None:
             self._hindered_since = time.monotonic()
             self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)

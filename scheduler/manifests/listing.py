@@ -41,6 +41,7 @@ from zoofleet._storage.uris import LINK_MARK, redacted, shown, split_pattern
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
 from zoofleet._wire.sources import quoted
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
+from zoofleet.scheduler.manifests.listed_ahead import Entry, ListedAhead
 from zoofleet.scheduler.manifests.shard_access import open_shard
 from zoofleet.scheduler.manifests.tables import DeltaManifest, Tables
 from zoofleet.v1 import jobs_pb2
@@ -51,6 +52,9 @@ _LISTS_CURSOR: Final = Cursor()
 """The cursor of every item of a list in parts, which is always read from its start."""
 
 _PART: Final = re.compile(r"^part[-_.]?\d|-\d+-of-\d+")
+
+_HADOOP_FOLDER: Final = "_$folder$"
+"""The suffix of the empty objects with which Hadoop marks folders."""
 
 
 class Listing:
@@ -105,6 +109,13 @@ class Listing:
         self._is_updated = (job.skip_done or job.output.format == jobs_pb2.Output.FORMAT_DELTA) and not job.output.prune
         self.total = UNCOUNTED
         self.has_uncommitted = False
+        self._ahead: ListedAhead | None = None
+
+    def list_ahead(self, others: set[ListedAhead]) -> ListedAhead | None:
+        """Return the listing of loose files, for a survey to share. None on a disk, which is cheap to list twice."""
+        if not self._is_local:
+            self._ahead = ListedAhead(self._entries, others)
+        return self._ahead
 
     @cached_property
     def _table(self) -> DeltaManifest | None:
@@ -140,7 +151,7 @@ class Listing:
         # Options choose from shards and lists, so a dataset's loose images do not hide those.
         if self._choices.is_set and not any(self._parts(Counter(), lambda uri: is_shard(uri) or _is_part(uri))):
             self._choices.require_none("a folder without shards", columns=True, image=True, suffix=True)
-        files = self._files(after, counts) if not self._choices.is_set else iter(())
+        files = self._files(after, counts, start if after else 0) if not self._choices.is_set else iter(())
         entries = self._pairs(files, counts) if self._takes_pairs else files
         so_far, counted, line = _NOTHING, 0, start if after else 0
         for line, entry in enumerate(entries, start + 1 if after else 1):
@@ -329,23 +340,30 @@ class Listing:
         counts = [describe(kind, count) for kind, count in self.total.by_reason.items()]
         return f" (skipped {', '.join(counts)})" if counts else ""
 
-    def _files(self, after: str, counts: Counter[str]) -> Iterator[str]:
+    def _files(self, after: str, counts: Counter[str], item_count: int = 0) -> Iterator[str]:
+        for uri, skipped in self._ahead.read(after, item_count) if self._ahead else self._entries(after):
+            if skipped:
+                counts[skipped] += 1
+            else:
+                yield uri
+
+    def _entries(self, after: str) -> Iterator[Entry]:
         folder, suffix = "", ""
         for uri in self._storage.list(self._uri, after, everything=True):
             parent, _, name = uri.rpartition("/")
             if parent == folder and name.endswith(suffix) and name[0] != ".":  # like the previous item
-                yield uri
+                yield uri, ""
             elif (kind := self._kind(uri)) is self._wanted:
                 if kind_of(name) is kind and not self._own.may_have(f"{parent}/", name):
                     folder, suffix = parent, name[name.rfind(".") :]
-                yield uri
+                yield uri, ""
             else:
-                counts[kind] += 1
+                yield uri, kind
 
     def _kind(self, uri: str) -> FileKind:
         if self._is_output(uri):
             return FileKind.OUTPUT
-        if is_hidden(uri.removesuffix(LINK_MARK)[len(self._root) - 1 :]):
+        if is_hidden(uri.removesuffix(LINK_MARK)[len(self._root) - 1 :]) or uri.endswith(_HADOOP_FOLDER):
             return FileKind.HIDDEN
         if "/_" in uri and UNCOMMITTED.search(uri, len(self._root) - 1) and (is_shard(uri) or is_list(uri)):
             self.has_uncommitted = True

@@ -20,6 +20,8 @@ from zoofleet._inputs.selection import Selection
 from zoofleet._inputs.source import ManifestItem, ShardListError, read_manifest
 from zoofleet._media.braces import expand
 from zoofleet._outputs.updates.done_items import done_count
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.schemes import BUCKETS
 from zoofleet._storage.storage import Storage, refusing_credentials
 from zoofleet.errors import DataLossError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
@@ -37,6 +39,9 @@ _CHECK_SECONDS: Final = 0.5
 _PARQUET_CHECK_SECONDS: Final = 2.0
 """The same for Parquet, whose reader is a process that may have to start."""
 
+_PREFIX_SECONDS: Final = 20.0
+"""How long a client waits to learn whether its manifest is a prefix. The URI cannot change later."""
+
 _CHECKED_FILES: Final = 8
 
 _TABLE_LEVEL: Final = 5
@@ -44,6 +49,21 @@ _TABLE_LEVEL: Final = 5
 
 _UNTYPED_ITEMS: Final = 1000
 """Errors at the start of a job that are held back until a readable shard gives the columns their types."""
+
+
+async def with_final_slash(storage: Storage, uri: str) -> str:
+    """Return a manifest's URI, with a `/` added if it names no object but a prefix in a bucket. It raises nothing."""
+    if uri.partition(":")[0] not in BUCKETS or is_listing(uri) or is_brace_pattern(uri) or is_tar(uri):
+        return uri
+
+    def is_prefix() -> bool:
+        error = inspect(storage, uri).error
+        return error is not None and not isinstance(error, UnavailableError) and any(storage.list(f"{uri}/"))
+
+    with suppress(TimeoutError, ZoofleetError):  # `check_manifest` and the reader report what is wrong
+        async with asyncio.timeout(_PREFIX_SECONDS):
+            return f"{uri}/" if await in_thread(is_prefix) else uri
+    return uri
 
 
 async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerConfig) -> bool:

@@ -222,8 +222,13 @@ class SchedulerConfig(LimitSettings):
         minimum=1,
         panel=_LEASES,
     )
-    inflight_bytes: int = setting(
-        64 * _MIB, "Maximum bytes of items in flight to one worker.", unit="bytes", minimum=1, panel=_LEASES
+    inflight_bytes: int | None = setting(
+        None,
+        "Maximum bytes of items in flight to one worker.",
+        unit="bytes",
+        minimum=1,
+        unset="16 MiB for each of the worker's decoders, from 64 to 512 MiB",
+        panel=_LEASES,
     )
     # An item's first two attempts may have died of a neighbour; only from the third on is it alone.
     max_attempts: int = setting(
@@ -259,7 +264,8 @@ class SchedulerConfig(LimitSettings):
     load_timeout: float = setting(
         300.0,
         "Time before a job fails if no worker can load its model, or its manifest or files are unavailable. Also the "
-        "time that a throttled job may go without a result before waits count as retries.",
+        "longest Retry-After that an item waits for, and the time that a throttled job may go without a result before "
+        "waits count as retries.",
         unit="seconds",
         more_than=0,
         panel=_LEASES,

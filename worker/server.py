@@ -349,6 +349,8 @@ class Worker:
             unused_gpus=self._unused_gpus,
             serves_extended_tasks=True,
             feature_level=LEVEL,
+            decode_threads=self._config.resolved_decode_threads(),
+            video_decoders=self._vision.video_decoders,
         )
 
 

@@ -2,7 +2,7 @@
 
 - If another worker can read the file, the caller is excluded from the job for a while.
 - If none can, but one can read another of the job's files, the error is the item's result.
-- If none can read anything, the job waits, and fails after a limit.
+- If none can read anything, or the job's only source is down, the job waits, and fails after a limit.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ import grpc.aio
 from zoofleet import errors
 from zoofleet._catalog import ModelName
 from zoofleet._inputs.file_views import FileView, differs, inspect
+from zoofleet._inputs.formats import is_listing
 from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._serving.handlers import aborting
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
-from zoofleet._storage.uris import shown
+from zoofleet._storage.uris import shown, split_pattern
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.levels import FILE_CHECKS, level_of
 from zoofleet._wire.names import parse_job_name, parse_worker_name
@@ -53,6 +54,9 @@ _GRACE_SECONDS: Final = 40.0
 
 _SEARCH_SECONDS: Final = 5.0
 """For this much of that time, workers keep trying further files without a pause."""
+
+_ACCESS_ADVICE: Final = "check the workers' mounts, credentials and --uri-prefix"
+_OUTAGE_ADVICE: Final = "rerun the job when its source is available"
 
 _FEW_ITEMS: Final = 10
 """Remaining items up to which unreadable files say nothing about their source."""
@@ -147,6 +151,12 @@ class _Check:
         job = self._job
         return job.unread + job.item_count - job.committed // len(job.spec.tasks) > _FEW_ITEMS
 
+    @property
+    def _is_new(self) -> bool:
+        """Whether no item has succeeded, in this job or an earlier run."""
+        job = self._job
+        return job.committed == job.errors and not done_count(job.skipped_counts) + done_count(job.spec.skipped)
+
     async def _unseen_source(self, own: FileView) -> ZoofleetError | None:
         """Return why this scheduler's own failure to find the file proves nothing, or None if it does."""
         if own.has(self._version):
@@ -164,11 +174,30 @@ class _Check:
 
     async def _check_connection(self, peers: Sequence[str]) -> files_pb2.CheckFileResponse:
         """Exclude the caller if it still fails after another worker has read the file."""
-        if able := [each for each in await self._inspect(peers) if each.view.error is None]:
+        answers = await self._inspect(peers)
+        if able := [each for each in answers if each.view.error is None]:
             (caller,) = await self._inspect([self._worker_id])
             if caller.view.error and not (caller.has_access and isinstance(caller.view.error, UnavailableError)):
                 return await self._exclude(caller, able[0])
+        elif self._request.outage and not any(each.has_access for each in answers):
+            return await self._wait_for_source(answers)
         return _reply(self._error)
+
+    async def _wait_for_source(self, peers: Sequence[_Answer]) -> files_pb2.CheckFileResponse:
+        """Decide about a file whose source is down. Workers keep trying for a while, since a list may have others."""
+        was_read = self._request.outage == self._request.OUTAGE_INTERRUPTED or any(e.has_lost_access for e in peers)
+        if was_read:
+            return await self._wait(self._timeout, fails_job=self._has_many, advice=_OUTAGE_ADVICE)
+        if not (self._is_new and self._has_many):
+            return _reply(self._error)
+        if self._is_in_listed_folder:  # so it was up a moment ago, and the job has no other
+            return await self._wait(self._timeout, fails_job=True, advice=_OUTAGE_ADVICE)
+        return await self._wait(min(_GRACE_SECONDS, self._timeout), fails_job=False)
+
+    @property
+    def _is_in_listed_folder(self) -> bool:
+        manifest = self._job.spec.manifest_uri
+        return is_listing(manifest) and self._request.uri.startswith(split_pattern(manifest)[0])
 
     async def _exclude(self, caller: _Answer, able: _Answer) -> files_pb2.CheckFileResponse:
         warning = f"{self._request.worker} leaves files to other workers: {self._error}"
@@ -192,21 +221,22 @@ class _Check:
             return await self._wait(self._timeout, fails_job=self._has_many, is_outage=True)
         if job.spec.manifest_uri and self._has_many:
             # What a second run has left to do may be just the files that are forbidden.
-            is_new = job.committed == job.errors and not done_count(job.skipped_counts) + done_count(job.spec.skipped)
+            is_new = self._is_new
             is_forbidden = isinstance(self._error, errors.PermissionDeniedError) and self._request.uri.startswith(
                 "file:"
             )
             return await self._wait(_SEARCH_SECONDS if is_forbidden and not is_new else grace, fails_job=is_new)
         return _reply(self._error)
 
-    async def _wait(self, limit: float, *, fails_job: bool, is_outage: bool = False) -> files_pb2.CheckFileResponse:
+    async def _wait(
+        self, limit: float, *, fails_job: bool, is_outage: bool = False, advice: str = _ACCESS_ADVICE
+    ) -> files_pb2.CheckFileResponse:
         """Retry the item until the job has had no success for `limit` seconds."""
         reason = f"no worker can read the job's files; on {self._request.worker}: {self._error}"
         waited = await self._queue.note_unreadable(self._job.job_id, UnavailableError(reason))
         if waited >= limit:
             if not fails_job:
                 return _reply(self._error)
-            advice = "check the workers' mounts, credentials and --uri-prefix"
             await self._queue.fail(self._job.job_id, errors.FailedPreconditionError(f"{reason}; {advice}"))
         if is_excluded := is_outage or waited > _SEARCH_SECONDS:  # other jobs can use the worker
             await self._bar(_RETRY_SECONDS)

@@ -28,6 +28,7 @@ from zoofleet._storage.storage import Storage
 from zoofleet._wire.levels import FILE_CHECKS, RANGES, level_of
 from zoofleet._wire.names import job_name
 from zoofleet.errors import UnavailableError, ZoofleetError
+from zoofleet.scheduler.dispatch.admission import inflight_bytes
 from zoofleet.scheduler.dispatch.leased_range import DECLINES, DeclinedError, LeasedRange, persist
 from zoofleet.scheduler.dispatch.task_stream import StreamEnd
 from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
@@ -148,7 +149,7 @@ class RangeRun(LeasedRange):
             max_part_bytes=output.rule.bytes if output else config.output_part_bytes,
             max_item_bytes=config.max_item_bytes,
             max_inflight_items=min(self._worker.window, config.max_tenant_running),
-            max_inflight_bytes=config.inflight_bytes,
+            max_inflight_bytes=inflight_bytes(config, self._worker),
             retries=bool(spec.max_item_retries if spec.HasField("max_item_retries") else config.max_item_retries),
             checks_files=True,
             waiting_count=job.unread // max(len(self._context.fleet.view), 1),

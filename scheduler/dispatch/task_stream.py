@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 import time
 import uuid
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
@@ -17,7 +18,7 @@ import grpc
 import grpc.aio
 
 from zoofleet._catalog import ModelName
-from zoofleet._inputs.retries import is_throttled, retry_after
+from zoofleet._inputs.retries import is_throttled, retry_after, server_wait
 from zoofleet._inputs.staged import label_result, short_status
 from zoofleet._serving.faults import fault
 from zoofleet._values.attachments import FilePart, deserializer, is_dense
@@ -83,6 +84,11 @@ class Chunk:
         sent: whether the worker may have seen an item of it.
         lock: held while results are committed, so that commits follow one another.
         span: its span where its job is traced, else None.
+        frames: the frames that its segment has for the model; `weight` until they are counted.
+        start_time: when it was leased, by `time.monotonic`.
+        due_time: when its results are overdue, by the same clock.
+        is_stalled: whether its items are taken to wait for their source; see `Admission`.
+        is_apart: whether it uses the task's stream for stalled items, so that others do not queue behind it.
     """
 
     lease: Lease
@@ -103,16 +109,33 @@ class Chunk:
     sent: bool = False
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     span: Span | None = None
+    frames: int = field(init=False)
+    start_time: float = field(default_factory=time.monotonic)
+    due_time: float = math.inf
+    is_stalled: bool = False
+    is_apart: bool = False
 
     def __post_init__(self) -> None:
         task = vision_pb2.Task.FromString(self.lease.task)
         self.model, self.digest, self.weight = task.model, task_digest(task), weight_of(task)
         self.model_name, self.is_video = task.model_name, task.HasField("video")
-        self.is_dense = is_dense(task)
+        self.is_dense, self.frames = is_dense(task), self.weight
         job = vision_pb2.Item(job=job_name(self.lease.job_id), is_listed=self.lease.is_listed)
         self.owner = string_field(vision_pb2.Item.TENANT_FIELD_NUMBER, self.lease.tenant) + job.SerializeToString()
         self.waiting = {item.index: item for item in self.lease.items}
         self.waiting_bytes = sum(item.size for item in self.lease.items)
+
+    @property
+    def stream(self) -> Hashable:
+        """Which of a worker's streams it travels over."""
+        return self.lease.task, self.lease.is_ahead, self.is_apart
+
+    def count_frames(self) -> None:
+        """Set `frames`, once the segment's data are there."""
+        options = vision_pb2.Task.FromString(self.lease.task).video
+        items = (vision_pb2.Item.FromString(item.data) for item in self.waiting.values())
+        taken = (each for item in items for media in item.media for each in media.segment.taken)
+        self.frames = sum(len(each.frames) for each in taken if each.options == options) or self.frames
 
     def accept_attachments(self) -> None:
         """Keep large results out of Redis. An older worker ignores this, and sends them in the result."""
@@ -157,6 +180,7 @@ class Chunk:
             short_status(errors[-1]) if errors else b"",
             retry_after(result) if failed else None,
             failed and is_throttled(result),
+            server_wait(result) if failed else "",
             extra_rows=row_count_of(result) - 1,
             extra_errors=max(len(errors) - 1, 0),
         )

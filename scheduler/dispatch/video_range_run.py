@@ -15,7 +15,7 @@ from typing import Any, Final
 import grpc.aio
 
 from zoofleet import errors
-from zoofleet._inputs.retries import is_throttled, retry_after
+from zoofleet._inputs.retries import is_throttled, retry_after, server_wait
 from zoofleet._values.attachments import deserializer
 from zoofleet._wire.levels import ATTACHED_RESULTS
 from zoofleet._wire.limits import SEGMENT_FRAMES
@@ -163,7 +163,7 @@ class VideoRangeRun(LeasedRange):
     async def _retry(self, failed: vision_pb2.Result) -> bool:
         """End the lease so that the range runs again later. Return False if it has no retries left."""
         index, delay = self._lease.items[0].index, retry_after(failed) or 0.0
-        result = ReadyResult(index, True, b"", retry_after=delay, throttled=is_throttled(failed))
+        result = ReadyResult(index, True, b"", b"", delay, is_throttled(failed), server_wait(failed))
         return not await persist(lambda: self._queue.retry(self._lease, [result]))
 
     async def _decline(self, job: JobRecord, error: ZoofleetError) -> None:

@@ -7,7 +7,6 @@ import functools
 import logging
 import math
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -33,6 +32,7 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.dispatch.admission import Admission
 from zoofleet.scheduler.dispatch.blob_fetch import fetch_blobs
 from zoofleet.scheduler.dispatch.idle_links import IdleLinks
 from zoofleet.scheduler.dispatch.leased_range import RangeContext
@@ -40,7 +40,6 @@ from zoofleet.scheduler.dispatch.model_backoff import ModelBackoff
 from zoofleet.scheduler.dispatch.range_run import RangeRun
 from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd, TaskStream
 from zoofleet.scheduler.dispatch.video_range_run import VideoRangeRun
-from zoofleet.scheduler.fleet.chunk_sizing import Pace
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import Cause, Lease, ReadyResult, Taker
@@ -49,6 +48,9 @@ _log: Final = logging.getLogger(__name__)
 
 _COMMIT_BYTES: Final = 8 * 1024 * 1024
 """Bytes of results from which on a chunk commits what it has before it is complete."""
+
+_STRAGGLER_RATIO: Final = 4
+"""While downloads stall, a chunk commits once it has this many results for each missing one, which frees the window."""
 
 _FIRST_RETRY: Final = 0.2
 _LONGEST_RETRY: Final = 2.0
@@ -94,10 +96,10 @@ class WorkerLink:
         self._queue = queue
         self._config = config
         self._fleet = fleet
-        self._pace = self._pace_of(worker)
         self._channel = channel
-        self._streams: dict[tuple[bytes, bool], TaskStream] = {}
+        self._streams: dict[Hashable, TaskStream] = {}
         self._chunks: dict[int, Chunk] = {}
+        self._admission = Admission(worker, config, self._chunks.values())
         self._backoff = ModelBackoff(worker, queue, config.refusal_backoff, fleet)
         self._wake = asyncio.Event()
         self._idle = idle
@@ -124,8 +126,7 @@ class WorkerLink:
 
     def update(self, worker: WorkerRecord) -> None:
         """Take in a heartbeat: the worker's latest record."""
-        if (worker.item_seconds, worker.free_bytes) != (self.worker.item_seconds, self.worker.free_bytes):
-            self._pace = self._pace_of(worker)
+        self._admission.update(worker)
         kind, self.worker = self.kind, worker
         self.is_supplied = self._fleet.supplies(worker)
         if self not in self._idle or kind != self.kind:
@@ -135,10 +136,6 @@ class WorkerLink:
     def kind(self) -> Hashable:
         """All that decides which work the worker can run, except its backoffs."""
         return self.worker.builders, self.worker.pool, self.worker.level, bool(self._range)
-
-    def _pace_of(self, worker: WorkerRecord) -> Pace:
-        config = self._config
-        return Pace(worker.item_seconds, config.chunk_seconds, config.chunk_items, worker.free_bytes)
 
     def wake(self, *, is_probe: bool = False) -> None:
         """Look for work if the worker has room; with `is_probe`, also on behalf of the idle links of its kind."""
@@ -178,7 +175,7 @@ class WorkerLink:
 
         worker = self.worker
         cost = round(items * worker.item_seconds.get(model, 0.0) * 1e6)
-        return Taker(worker.worker_id, worker.instance, self._pace.window(worker.window), is_full, cost, take)
+        return Taker(worker.worker_id, worker.instance, self._admission.shared_window, is_full, cost, take)
 
     def drop(self, tokens: Collection[int]) -> None:
         """Give up the chunks with these tokens, whose leases are gone.
@@ -207,6 +204,7 @@ class WorkerLink:
 
     def flush(self) -> None:
         """Commit what chunks have so far, so that readers see it and a crash of this process loses less."""
+        self._admission.mark_overdue()
         for chunk in self._chunks.values():
             if chunk.ready:
                 self._spawn(self._commit(chunk), chunk)
@@ -294,11 +292,12 @@ class WorkerLink:
             room,
             builders=self.worker.builders,
             instance=self.worker.instance,
-            window=self._pace.window(self.worker.window),
+            window=self._admission.shared_window,
             loaded=self.worker.loaded.keys() | {stream.task.model for stream in self._streams.values()},
             refused=self._backoff.paused,
-            costs=self._pace.costs,
-            crowded=self._pace.crowded,
+            saturated=self._admission.saturated_jobs(),
+            costs=self._admission.pace.costs,
+            crowded=self._admission.pace.crowded,
             pool=self.worker.pool,
             level=self.worker.level,
             has_range=bool(self._range),
@@ -331,35 +330,15 @@ class WorkerLink:
 
     @property
     def room(self) -> int:
-        """Return how many items to claim now.
-
-        It is 0 until a whole chunk or half the window fits, so that chunks do not crumble into small ones.
-
-        The script that claims checks the window as well, against what other replicas have given the worker. For it,
-        too, the worker holds an item until its result is committed.
-        """
-        window = self._pace.window(self.worker.window)
-        most = self._pace.chunk(window)
-        chunks = self._chunks.values()
-        room = window - self._promised - sum(len(chunk.lease.items) - chunk.committed for chunk in chunks)
-        if room < min(most, (window + 1) // 2):
-            return 0
-        waiting: Counter[str] = Counter()
-        for chunk in chunks:
-            waiting[chunk.model] += 0 if chunk.lease.is_range else chunk.weight * len(chunk.waiting)
-        running = [chunk for chunk in chunks if chunk.waiting]
-        wants_segment = len(running) == 1 and running[0].is_video and self._pace.outruns_decoder(running[0].model)
-        if not wants_segment and self._pace.is_busy(waiting, self.worker.window):
-            return 0
-        if sum(chunk.waiting_bytes for chunk in chunks) >= self._config.inflight_bytes:
-            return 0
-        return min(room, most)
+        """How many items to claim now. The script that claims also counts what other replicas have leased."""
+        return self._admission.room(self._promised, len(self._fleet.view))
 
     def _send(self, lease: Lease) -> None:
         chunk = Chunk(lease)
         if lease.trace:
             self._trace(chunk)
         self._chunks[lease.token] = chunk
+        self._admission.admit(chunk)
         if self._closed:  # the link was closed while Redis answered
             self._hand_back(chunk, Cause.INNOCENT)
         elif lease.is_range or self._may_attach(chunk) or any(item.blob for item in lease.items):
@@ -427,10 +406,12 @@ class WorkerLink:
     def _send_chunk(self, chunk: Chunk) -> None:
         lease = chunk.lease
         try:
-            stream = self._streams.get(lease.stream)
+            if chunk.is_video:
+                chunk.count_frames()
+            stream = self._streams.get(chunk.stream)
             if stream is None:
                 stream = TaskStream(self._channel, lease, self._on_result, self._on_end, self._queue.attachments)
-                self._streams[lease.stream] = stream
+                self._streams[chunk.stream] = stream
             if chunk.span is not None:
                 chunk.trace_first()
             chunk.announce(len(self._fleet.view))
@@ -442,7 +423,10 @@ class WorkerLink:
     def _on_result(self, chunk: Chunk) -> None:
         if self._backoff.succeeded(chunk.model):
             self._spawn(self._backoff.report_success(chunk.model), chunk)
-        if not chunk.waiting or chunk.ready_bytes >= _COMMIT_BYTES:
+        if not all(result.failed for _, result in chunk.latest):
+            self._admission.note_success(chunk)
+        has_stragglers = len(chunk.ready) >= _STRAGGLER_RATIO * len(chunk.waiting) and self._admission.has_stalled
+        if not chunk.waiting or has_stragglers or chunk.ready_bytes >= _COMMIT_BYTES:
             self._spawn(self._commit(chunk), chunk)
         if self not in self._idle and self.room:  # a wake-up costs more than the check
             self._wake.set()
@@ -556,11 +540,11 @@ class WorkerLink:
         """Send no more of a chunk, and have the worker drop what it has of it."""
         if chunk.lease.is_range and (running := self._fetching.get(chunk.lease.token)) is not None:
             running.cancel()
-        stream = self._streams.get(chunk.lease.stream)
+        stream = self._streams.get(chunk.stream)
         if stream is not None and chunk.lease.token in stream.chunks:
             unanswered = stream.forget(chunk)
             if not stream.chunks:
-                del self._streams[chunk.lease.stream]
+                del self._streams[chunk.stream]
                 self._spawn(stream.cancel(), chunk)
             elif unanswered:
                 self._spawn(stream.drop(unanswered), chunk)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import statistics
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from typing import Final
 
 from zoofleet import _catalog
+from zoofleet._wire.limits import SEGMENT_FRAMES
 
 _SECONDS_PER_GFLOP: Final = 0.01
 """What a worker is taken for that has measured nothing: a CPU with a few cores."""
@@ -27,8 +29,11 @@ _UNMEASURED_ITEMS: Final = 64
 _CHUNKS: Final = 4
 """Chunks into which a window is divided, so that a worker has the next one while it answers the last."""
 
-_LIGHT_FRAME_SECONDS: Final = 0.05
-"""Device time of a frame up to which one video decoder may not keep a worker busy."""
+_DECODE_SECONDS: Final = SEGMENT_FRAMES * 0.05
+"""How long a slow decoder takes for a segment. Segments with more device time than that keep the device busy."""
+
+_UNREPORTED_DECODERS: Final = 2
+"""The video decoders that every worker has."""
 
 
 class Pace:
@@ -73,12 +78,19 @@ class Pace:
         """Return the most items of a chunk for a worker that may hold `window`."""
         return min(self._chunk_items, max(_LEAST_CHUNK, window // _CHUNKS))
 
-    def outruns_decoder(self, model: str) -> bool:
-        """Return whether a model is so fast that the worker should decode two segments of video at once.
+    def wants_segment(self, segments: Sequence[tuple[str, int]], decoders: int) -> bool:
+        """Return whether a worker's segments of videos fill neither its decoders nor its device.
 
-        For a slower one, the second segment would only be withheld from other workers.
+        Otherwise, a further segment would only be withheld from other workers.
+
+        Args:
+            segments: the model and the analyzed frames of each segment that it holds.
+            decoders: `Worker.video_decoders`.
         """
-        return 0 < self._item_seconds.get(model, 0.0) <= _LIGHT_FRAME_SECONDS
+        # A few more are on their way, so that a decoder does not wait for the next claim.
+        most = decoders + math.ceil(decoders / 8) if decoders else _UNREPORTED_DECODERS
+        seconds = sum(self._item_seconds.get(model, math.inf) * frames for model, frames in segments)
+        return len(segments) < most and seconds <= _DECODE_SECONDS
 
     def is_busy(self, waiting: Mapping[str, int], window: int) -> bool:
         """Return whether the worker, which works on `window` items at once, has enough with so many of each model.

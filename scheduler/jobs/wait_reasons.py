@@ -52,6 +52,8 @@ class WaitReasons:
                 reason = UnavailableError("the job waits until the command that follows it has saved its results")
             elif job.outcome not in FINISHED and job.output is not None and job.output.error is not None:
                 reason = UnavailableError(f"the output cannot be written: {job.output.error.message}")
+            elif reason is None and job.server_wait and not job.finished:
+                reason = UnavailableError(f"some items wait for their server: {job.server_wait}")
             if job.hindrance is not None and not job.paused:
                 message.wait_reason.CopyFrom(job.hindrance)
             elif reason is not None:

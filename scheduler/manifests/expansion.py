@@ -45,7 +45,11 @@ class Expansion:
     def _size(self) -> int:
         """Return the maximum unfinished items of the job."""
         weight = weight_of(self._job.spec.tasks[0])
-        taken = (max(worker.window // weight, _LEAST_TAKEN) for worker in self._fleet.view.values())
+        is_video = self._job.spec.tasks[0].HasField("video")
+        taken = (
+            max(worker.window // weight, is_video * worker.message.video_decoders, _LEAST_TAKEN)
+            for worker in self._fleet.view.values()
+        )
         return max(self._config.manifest_window // weight, 2 * sum(taken), 1)
 
     def _max_bytes(self) -> int:

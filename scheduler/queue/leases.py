@@ -72,6 +72,7 @@ class Leases(JobControl):
         window: int,
         loaded: Collection[str] = (),
         refused: Collection[str] = (),
+        saturated: Collection[str] = (),
         costs: str = "",
         crowded: str = "",
         pool: str = DEFAULT_POOL,
@@ -90,6 +91,7 @@ class Leases(JobControl):
             window: the most items that the worker may hold at once, from all replicas together.
             loaded: the models in the worker's memory, whose chunks go first within limits.
             refused: the models whose chunks the worker must not get now.
+            saturated: the ids of the jobs of which it gets only ranges, because it holds many of their stalled items.
             costs: what items cost the worker, as `Pace.costs` says it. Where nothing is said, all cost the same.
             crowded: the builders that do not fit into the worker's free memory, as `Pace.crowded` says it.
             pool: the worker's pool.
@@ -112,6 +114,7 @@ class Leases(JobControl):
             builder_names=",".join(builders),
             loaded_models=_queued_names(loaded),
             refused_models=_queued_names(refused),
+            saturated_jobs=",".join(saturated),
             data_lost=_DATA_LOST,
             max_running=config.max_tenant_running,
             costs=costs,
@@ -132,7 +135,7 @@ class Leases(JobControl):
     async def _lease_of(self, chunk: Sequence[Any]) -> Lease | None:
         """Return the lease that `claim.lua` has answered, with its large items. None where one has gone meanwhile."""
         token, job_id, tenant, task_index, start, attempts, task, indices, ids, data, *facts = chunk
-        more, trace, pool, left, is_listed = facts
+        more, trace, pool, left, is_listed, has_ranges = facts
         if large := [index for index, item in zip(indices, data, strict=True) if item is None]:
             read = iter(await self._store.call("HMGET", keys.items(job_id.decode()), *large))
             data = [next(read) if item is None else item for item in data]
@@ -153,6 +156,7 @@ class Leases(JobControl):
             pool=keys.plain_pool(pool.decode()),
             following=left,
             is_listed=bool(is_listed),
+            has_ranges=bool(has_ranges),
         )
         if None in data:  # its job has ended, or the next claim finds that it is lost
             await self.release(lease, Cause.INNOCENT)
@@ -216,10 +220,17 @@ class Leases(JobControl):
     async def retry(self, lease: Lease, results: Sequence[ReadyResult]) -> list[ReadyResult]:
         """Let items of a leased chunk run again later whose errors may pass, and return the results that stand.
 
+        The error of an item whose server asks for a longer wait than `load_timeout` stands too.
+
         Raises:
             LeaseLostError: the lease is gone.
         """
-        passing = {result.index: result for result in results if result.retry_after is not None}
+        passing = {
+            result.index: result
+            for result in results
+            if result.retry_after is not None
+            and not (result.server_wait and result.retry_after > self._config.load_timeout)
+        }
         if not passing:
             return list(results)
         # Spread, since what was away for one chunk was away for many.
@@ -227,7 +238,7 @@ class Leases(JobControl):
         fields = [
             field
             for index, item in passing.items()
-            for field in (index, milliseconds(item.retry_after or 0), int(item.throttled))
+            for field in (index, milliseconds(item.retry_after or 0), int(item.throttled), item.server_wait)
         ]
         grace = milliseconds(self._config.load_timeout)
         spent = await self._store.run("retry", *lease.fence, milliseconds(pause), grace, *fields)

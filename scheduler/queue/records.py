@@ -102,6 +102,7 @@ class JobRecord:
         anchor: one of its local files, for `manifests/anchors.py`; empty if it has none.
         extra_rows: its rows minus `committed`. Only segments of videos have more or fewer than one row.
         extra_errors: its error rows minus `errors`.
+        server_wait: the `ReadyResult.server_wait` of the item that waits longest; empty if none waits.
         item_bytes: the size of its items and ranges in Redis; 0 in a record that was not read from there.
     """
 
@@ -139,6 +140,7 @@ class JobRecord:
     extra_rows: int = 0
     extra_errors: int = 0
     dropped_files: int = 0
+    server_wait: str = ""
     item_bytes: int = field(default=0, compare=False)
 
     @classmethod
@@ -189,6 +191,7 @@ class JobRecord:
             extra_rows=number(b"extra_rows"),
             extra_errors=number(b"extra_errors"),
             dropped_files=number(b"files:dropped"),
+            server_wait=fields.get(b"throttled:reason", b"").decode(),
             item_bytes=number(b"bytes"),
         )
 
@@ -381,6 +384,7 @@ class Lease:
         pool: the pool that the job asks for, or "".
         following: about how many of the job's items come after these.
         is_listed: whether the job has a manifest.
+        has_ranges: whether the job runs as ranges.
     """
 
     token: int
@@ -397,6 +401,7 @@ class Lease:
     pool: str = ""
     following: int = 0
     is_listed: bool = False
+    has_ranges: bool = False
 
     @classmethod
     def of(cls, job: NewJob, items: Sequence[StagedItem], token: int, *, is_ahead: bool) -> Lease:
@@ -411,11 +416,6 @@ class Lease:
     def is_range(self) -> bool:
         """Whether its one item is a range."""
         return self.items[0].data[:1] == RANGE_MARK
-
-    @property
-    def stream(self) -> tuple[bytes, bool]:
-        """Which of a worker's streams it travels over: there is one for each task, and one more for what goes ahead."""
-        return self.task, self.is_ahead
 
     @property
     def fence(self) -> tuple[int, str, int, int]:
@@ -485,7 +485,8 @@ class ReadyResult:
         status: the serialized `google.rpc.Status` of an error, for the job's error where it has too many.
         retry_after: the least seconds after which the item may run again, since its error may pass; None where the
             result stands.
-        throttled: whether the item's server has asked for that wait.
+        throttled: whether the item's server, or a scheduler, has asked for that wait.
+        server_wait: the error's message if it was the server.
         extra_rows: its rows minus 1. Only a segment has more or fewer than one.
         extra_errors: its error rows after the first.
         files: the total size and the names of its attachments, separated by spaces; empty if it has none.
@@ -497,6 +498,7 @@ class ReadyResult:
     status: bytes = b""
     retry_after: float | None = None
     throttled: bool = False
+    server_wait: str = ""
     extra_rows: int = 0
     extra_errors: int = 0
     files: str = ""

@@ -15,7 +15,8 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 paused, deadline, max_error_share, max_item_retries,
                                 done_count (items left out before it was published;
                                 only with max_error_share),
-                                throttled (see leases/retry.lua),
+                                throttled, throttled:reason and throttled:until (see
+                                leases/retry.lua),
                                 weight (for how many plain items each item is taken,
                                 where that is not 1), trace (the context of its
                                 trace, as W3C's traceparent; where it has one),

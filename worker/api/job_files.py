@@ -31,6 +31,7 @@ from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import DeferredError, ThrottledError, ZoofleetError
 from zoofleet.v1 import files_pb2, files_pb2_grpc, vision_pb2
 from zoofleet.worker.api.downloads import Downloads
+from zoofleet.worker.api.source_health import Outage, SourceHealth
 from zoofleet.worker.config import WorkerConfig
 
 _Ask = Callable[[files_pb2.CheckFileRequest], Awaitable[files_pb2.CheckFileResponse]]
@@ -46,21 +47,19 @@ _REUSE_SECONDS: Final = 1.0
 _SUSPICIOUS_FAILURES: Final = 8
 """Consecutive failures from which dead links and timeouts, which are common in lists, are checked too."""
 
+_NO_OUTAGE: Final = files_pb2.CheckFileRequest.OUTAGE_UNSPECIFIED
+
 _is_file_version: Final = re.compile(r"\d+-(0|-?\d{10,})").fullmatch
 
 
 @dataclass(slots=True)
 class _History:
-    """How reading a job's files has gone on this worker.
+    """What schedulers have decided about this worker's reads of a job's files.
 
     Attributes:
-        last_read: the URI of the last file that could be read.
-        failures: the failures since then.
         wait: the last decision to wait, which is reused until `wait_until`.
     """
 
-    last_read: str = ""
-    failures: int = 0
     was_at_fault: bool = False
     wait: files_pb2.CheckFileResponse | None = None
     wait_until: float = 0.0
@@ -86,6 +85,7 @@ class JobFiles:
         self._job = job
         self._ask = ask
         self._history = _History()
+        self._sources = SourceHealth(storage)
         self._checks = asyncio.Semaphore(_CHECKS_AT_ONCE)
         self._loop = asyncio.get_running_loop()
 
@@ -144,24 +144,29 @@ class JobFiles:
         """Answer `InspectFile`."""
         response = files_pb2.InspectFileResponse(was_at_fault=self._history.was_at_fault)
         # In this order, credentials that come back in between cannot make a good file look forbidden.
-        if last := self._history.last_read:
+        if last := self._sources.last_read:
             response.access = response.ACCESS_LOST if inspect(self.storage, last).error else response.ACCESS_WORKS
         view = inspect(self.storage, request.uri, request.version, needs_checksum=request.needs_checksum)
         response.view.CopyFrom(view.to_proto())
         return response
 
     def _note_success(self, uri: str) -> None:
-        self._history.last_read, self._history.failures = uri, 0
+        self._sources.note_success(uri)
 
     def _check_error(self, uri: str, version: str, error: ZoofleetError, *, is_shard: bool = False) -> None:
         """Raise the scheduler's decision, or return if the error cannot be this machine's fault."""
         if not self._job or isinstance(error, errors.InvalidArgumentError | errors.CancelledError | ThrottledError):
             return
-        history = self._history
-        history.failures += 1
-        is_working = history.last_read and history.failures < _SUSPICIOUS_FAILURES
-        if not (is_working and self._is_common(uri, version, error)):
-            self._check(uri, version, FileView(error=error), is_shard=is_shard)
+        sources, outage = self._sources, _NO_OUTAGE
+        sources.note_failure(uri)
+        if sources.failures < _SUSPICIOUS_FAILURES:
+            if sources.last_read and self._is_common(uri, version, error):
+                return
+        elif type(error) is errors.UnavailableError:
+            if sources.has_access():
+                return
+            outage = _NO_OUTAGE if is_shard else sources.outage(uri)
+        self._check(uri, version, FileView(error=error), is_shard=is_shard, outage=outage)
 
     def _is_common(self, uri: str, version: str, error: ZoofleetError) -> bool:
         """Return whether an error is a timeout, a dead link or the like, which a healthy worker gets too."""
@@ -173,10 +178,12 @@ class JobFiles:
             return True
         return isinstance(error, errors.NotFoundError) and not version and not uri.startswith("file:")
 
-    def _check(self, uri: str, version: str, view: FileView, *, is_shard: bool = False) -> None:
+    def _check(
+        self, uri: str, version: str, view: FileView, *, is_shard: bool = False, outage: Outage = _NO_OUTAGE
+    ) -> None:
         """Raise the scheduler's decision, or return if the file is an identical copy."""
         request = files_pb2.CheckFileRequest(
-            job=self._job, uri=uri, version=version, view=view.to_proto(), is_shard=is_shard
+            job=self._job, uri=uri, version=version, view=view.to_proto(), is_shard=is_shard, outage=outage
         )
         future = asyncio.run_coroutine_threadsafe(self._decision(request), self._loop)
         try:
@@ -192,7 +199,7 @@ class JobFiles:
         history = self._history
         async with self._checks:
             response = history.wait if time.monotonic() < history.wait_until else None
-            if response is None or (request.view.sha256 and history.last_read and not response.is_excluded):
+            if response is None or (request.view.sha256 and self._sources.last_read and not response.is_excluded):
                 response = await self._ask(request)
                 if response.HasField("error") and isinstance(from_status(response.error), DeferredError):
                     history.wait, history.wait_until = response, time.monotonic() + _REUSE_SECONDS

@@ -71,6 +71,8 @@ class VisionService:
         self._cutting = VideoCutting(config, files, self._readers, pipeline.count_error)
         self._video_ranges = VideoRanges(config, pipeline, residency, segments, files, self._readers)
         self._draining = draining
+        self.video_decoders = segments.at_once
+        """The segments of videos that are decoded at once."""
         self._streams: set[asyncio.Task[Any]] = set()
         self._named: dict[str, ItemStream] = {}
         self._failure: ZoofleetError | None = None

@@ -5,13 +5,19 @@ from __future__ import annotations
 from google.rpc import code_pb2
 
 from zoofleet._wire.status import from_status
-from zoofleet.errors import ResourceExhaustedError, ThrottledError
+from zoofleet.errors import DeferredError, ResourceExhaustedError, ThrottledError
 from zoofleet.v1 import vision_pb2
 
 
 def is_throttled(result: vision_pb2.Result) -> bool:
     """Return whether an item's server has asked for a wait, which does not count as a retry."""
     return result.error.code == code_pb2.UNAVAILABLE and isinstance(from_status(result.error), ThrottledError)
+
+
+def server_wait(result: vision_pb2.Result) -> str:
+    """Return an item's error message if its server has asked for the wait, and "" if nobody or a scheduler has."""
+    is_asked = is_throttled(result) and not isinstance(from_status(result.error), DeferredError)
+    return result.error.message if is_asked else ""
 
 
 def retry_after(result: vision_pb2.Result) -> float | None:

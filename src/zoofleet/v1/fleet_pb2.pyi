@@ -68,6 +68,8 @@ class Worker(message.Message):
     POOL_FIELD_NUMBER: builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: builtins.int
     UNUSED_GPUS_FIELD_NUMBER: builtins.int
+    DECODE_THREADS_FIELD_NUMBER: builtins.int
+    VIDEO_DECODERS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """`workers/{worker}`, chosen by the worker; unique to the process."""
     address: builtins.str
@@ -96,6 +98,10 @@ class Worker(message.Message):
     """The pool that it belongs to: 1 to 63 of a-z, 0-9 and '-'. `default` if it registers without one."""
     feature_level: builtins.int
     """Its feature level: 4 for Zoofleet 0.4. It gets no work of a higher level. Unset by earlier versions."""
+    decode_threads: builtins.int
+    """The threads that decode images. Unset by earlier versions."""
+    video_decoders: builtins.int
+    """The segments of videos that it decodes at once. Unset by earlier versions."""
     @builtins.property
     def builders(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """Names of the builders that it can load."""
@@ -136,10 +142,12 @@ class Worker(message.Message):
         pool: builtins.str = ...,
         feature_level: builtins.int = ...,
         unused_gpus: abc.Iterable[builtins.str] | None = ...,
+        decode_threads: builtins.int = ...,
+        video_decoders: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["heartbeat_time", b"heartbeat_time", "register_time", b"register_time", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "device", b"device", "feature_level", b"feature_level", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "pool", b"pool", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "unused_gpus", b"unused_gpus", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "decode_threads", b"decode_threads", "device", b"device", "feature_level", b"feature_level", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "pool", b"pool", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "unused_gpus", b"unused_gpus", "version", b"version", "video_decoders", b"video_decoders"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -200,6 +200,25 @@ async def test_an_item_waits_as_long_as_retry_after_says(queue: Queue) -> None:
     assert (await queue.get(job_id)).errors == 0
 
 
+async def test_a_wait_beyond_the_load_timeout_fails_the_item_unless_a_scheduler_asks_for_it(queue: Queue) -> None:
+    job_id = await put(queue, 2, max_item_retries=3)
+    await answer(queue, await claim(queue, 1), errors.ThrottledError("HTTP status 503; retry in 3600 s", 3600))
+    await answer(queue, await claim(queue, 1), errors.DeferredError("left to another worker", 3600))
+    job = await queue.get(job_id)
+    (result,) = await read(queue, job)
+    assert (result.error.message, job.finished, job.server_wait) == ("HTTP status 503; retry in 3600 s", False, "")
+
+
+async def test_a_job_names_the_server_until_the_longest_wait_ends(queue: Queue, clock: TimedStore) -> None:
+    job_id = await put(queue, 3)
+    for error in (errors.ThrottledError("slow.example", 200), errors.ThrottledError("quick.example", 100), None):
+        await answer(queue, await claim(queue, 1), error)
+    for reason in ("slow.example", ""):
+        await clock.advance(100_500)
+        await queue.reap()
+        assert (await queue.get(job_id)).server_wait == reason
+
+
 async def test_a_server_that_always_throttles_does_not_stall_a_job(queue: Queue) -> None:
     object.__setattr__(queue._config, "load_timeout", 0.05)
     job_id = await put(queue, 1, max_item_retries=0)

@@ -119,7 +119,9 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
         answers.put_nowait(None)
 
     async def answer(self, item: vision_pb2.Item, task: vision_pb2.Task, answers: Any) -> None:
-        self.status.inflight_items += 1  # not before: a task that is cancelled before it begins counts nothing back
+        counted = not (item.media[0].uri and self.arguments.empty_pipeline)
+        # Not before: a task that is cancelled before it begins counts nothing back.
+        self.status.inflight_items += counted
         try:
             async with self.running:
                 data = item.media[0].data or unquote(item.media[0].uri.rpartition("/")[2]).encode()
@@ -147,7 +149,7 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
                 if word == "away" and self.count_begun(text) <= int(arguments[0]):
                     result = error_result(item.item_id, task.model, errors.UnavailableError("away"))
         finally:
-            self.status.inflight_items -= 1
+            self.status.inflight_items -= counted
         answers.put_nowait(result)
 
     def responses(self, result: vision_pb2.Result, accepts_batches: bool) -> Sequence[vision_pb2.ClassifyResponse]:
@@ -227,6 +229,8 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
             feature_level=self.arguments.level,
             max_inflight_items=self.arguments.max_inflight,
             memory_budget_bytes=self.arguments.memory,
+            decode_threads=self.arguments.decode_threads,
+            video_decoders=self.arguments.video_decoders,
             status=self.status,
         )
         targets = self.arguments.schedulers
@@ -301,7 +305,10 @@ if __name__ == "__main__":
     parser.add_argument("--direct-load", type=float)
     parser.add_argument("--refuse", default="")
     parser.add_argument("--batches", action="store_true")
+    parser.add_argument("--empty-pipeline", action="store_true", help="items with URIs count as being downloaded")
     parser.add_argument("--parallel", type=int, default=4)
     parser.add_argument("--max-inflight", type=int, default=64)
     parser.add_argument("--memory", type=int, default=1000)
+    parser.add_argument("--decode-threads", type=int, default=0)
+    parser.add_argument("--video-decoders", type=int, default=0)
     asyncio.run(main(parser.parse_args()))

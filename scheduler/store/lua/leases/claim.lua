@@ -11,6 +11,7 @@
 -- @builder_names   builders that the worker can load, separated by commas; also with a leading + if it serves custom weights
 -- @loaded_models   models that it has loaded, separated by commas
 -- @refused_models  models that it must not get now, separated by commas
+-- @saturated_jobs  jobs of which it gets only ranges, separated by commas
 -- @data_lost       serialized status that stands for the results of an item whose data are lost
 -- @max_running     maximum leased items of a tenant
 -- @costs           microseconds of device time that an item takes this worker, by model or by builder: ',model=number' for
@@ -25,7 +26,8 @@
 -- Returns 0 if nothing waits for any worker with these builders, pool, level and `has_range`; nothing if only this worker gets no work;
 -- else {token, job, tenant, task, start, attempts, serialized task,
 -- {item indices}, {item ids}, {serialized items without ids}, 0 where nothing else waits for any worker, the context of the
--- job's trace or '', the job's pool or '', about how many items of the task follow, 1 if the job has a manifest}.
+-- job's trace or '', the job's pool or '', about how many items of the task follow, 1 if the job has a manifest, 1 if it
+-- has ranges}.
 -- Nil stands for a large item, which the caller reads from the job's hash.
 --
 -- Of the tenants that have work for this worker the one with the earliest turn is served, and its turn grows by the
@@ -209,17 +211,26 @@ local function lease(lane, model, entry, score)
   return {
     token, job, tenant, tonumber(task), first, attempts, task_bytes, indices, ids, items,
     redis.call('EXISTS', key('models'), key('heads', QUARANTINE)), trace or '', (split_pool(model)), following, base and 1 or 0,
+    has_ranges and 1 or 0,
   }, of_range and range_us or #indices * cost_of(model) * weight
 end
 
--- The jobs whose files this worker cannot read; see exclude.lua.
+-- By job, what this worker does not get: 'all' if it cannot read the files (see exclude.lua), 'items' if it is saturated.
 local excluded = {}
+for job in string.gmatch(saturated_jobs, '[^,]+') do
+  excluded[job] = 'items'
+end
 
--- Returns the first entry of a lane that is not of such a job, and its score. No two jobs share a score.
+local function is_excluded(entry)
+  local job, first = string.match(entry, '^([^:]*):[^:]*:([^:]*)')
+  return excluded[job] == 'all' or (excluded[job] == 'items' and not is_range(job, first))
+end
+
+-- Returns the first entry of a lane that is not excluded, and its score. No two jobs share a score.
 local function first_entry(lane, model)
   local name = key('lane', lane, model)
   local entry, score = unpack(redis.call('ZRANGE', name, 0, 0, 'WITHSCORES'))
-  while entry and excluded[string.match(entry, '^[^:]*')] do
+  while entry and is_excluded(entry) do
     entry, score = unpack(redis.call('ZRANGEBYSCORE', name, '(' .. score, '+inf', 'WITHSCORES', 'LIMIT', 0, 1))
   end
   return entry, score
@@ -373,7 +384,7 @@ if registered ~= instance or suspect or draining then
   return nil
 end
 for job, ends in string.gmatch(exclusions or '', '(%x+)=(%d+)') do
-  excluded[job] = tonumber(ends) > now_ms() or nil
+  excluded[job] = tonumber(ends) > now_ms() and 'all' or excluded[job]
 end
 local held = held_by(worker)
 -- A worker that was set aside gets a single chunk once its pause is over, to show whether it is well again.

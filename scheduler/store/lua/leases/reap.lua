@@ -31,7 +31,7 @@ end
 -- many.
 local function bring_back(job, most)
   local name = key('job', job)
-  local tenant, score = unpack(redis.call('HMGET', name, 'tenant', 'score'))
+  local tenant, score, throttled = unpack(redis.call('HMGET', name, 'tenant', 'score', 'throttled:until'))
   if not is_active(job) then -- lost, or ended by a scheduler that knows of no retries
     redis.call('UNLINK', name .. ':postponed', name .. ':retries')
     redis.call('ZREM', key('postponed'), job)
@@ -69,6 +69,10 @@ local function bring_back(job, most)
     redis.call('ZADD', key('postponed'), whole(math.max(next_time, now_ms() + 1)), job)
   else
     redis.call('ZREM', key('postponed'), job)
+  end
+  if throttled and (not next_time or tonumber(throttled) <= now_ms()) then
+    redis.call('HDEL', name, 'throttled:reason', 'throttled:until')
+    tell('job ' .. job)
   end
   if #items > 0 then
     tell('work')

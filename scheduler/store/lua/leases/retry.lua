@@ -4,7 +4,8 @@
 -- ARGV[1..4]  token, job, task, index of the lease's first item
 -- ARGV[5]     milliseconds of the first pause; it doubles with each retry
 -- ARGV[6]     milliseconds that a throttled job may go without a successful result, beyond the longest requested wait
--- ARGV[7.. in threes]  item index; least milliseconds that its error asks for; 1 if its server throttles, else 0
+-- ARGV[7.. in fours]  item index; least milliseconds that its error asks for; 1 if it is throttled, else 0; the job's wait
+--             reason until it runs again, or ''
 --
 -- Returns GONE: there is no such lease; or the indices of items that have had all their retries, whose results stand.
 
@@ -38,7 +39,16 @@ local function is_free(wait)
   return now - since <= longest + ARGV[6]
 end
 
-for place = 7, #ARGV, 3 do
+-- Keeps the reason of the wait that ends last. reap.lua removes it then.
+local function explain(reason, ends)
+  if reason ~= '' and ends > tonumber(redis.call('HGET', name, 'throttled:until') or 0) then
+    if redis.call('HSET', name, 'throttled:reason', reason, 'throttled:until', whole(ends)) > 0 then
+      tell('job ' .. job)
+    end
+  end
+end
+
+for place = 7, #ARGV, 4 do
   local index = tonumber(ARGV[place])
   local item = task .. ':' .. index
   local is_open = redis.call('GETBIT', name .. ':done', index * tasks + task) == 0
@@ -54,6 +64,7 @@ for place = 7, #ARGV, 3 do
       local pause = retries == 0 and wait or math.max(math.min(ARGV[5] * 2 ^ (retries - 1), LONGEST), wait)
       redis.call('ZADD', name .. ':postponed', whole(now + pause), item)
       redis.call('ZADD', key('postponed'), 'LT', whole(now + pause), job)
+      explain(ARGV[place + 3], now + pause)
       postponed = postponed + 1
       lease.postponed = lease.postponed .. index .. ' '
     end

@@ -1,0 +1,207 @@
+"""Decides how much more work a worker gets, from the chunks that it holds."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Final
+
+from zoofleet._serving.host_memory import host_memory
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.dispatch.task_stream import Chunk
+from zoofleet.scheduler.fleet.chunk_sizing import Pace, expected_rate
+from zoofleet.scheduler.fleet.registry import WorkerRecord
+from zoofleet.scheduler.queue.records import LeasedItem
+from zoofleet.v1 import vision_pb2
+
+_MIN_BYTES: Final = 64 * 1024 * 1024
+_MAX_BYTES: Final = 512 * 1024 * 1024
+_BYTES_PER_DECODER: Final = 16 * 1024 * 1024
+"""The default of `inflight_bytes`: for each decoder, a large photo to decode, and three before or after that."""
+
+_SCHEDULER_BYTES: Final = host_memory()[1] // 4
+"""What the items of all workers may take above `_MIN_BYTES` each. A scheduler keeps items until they are answered."""
+
+_OVERDUE_SECONDS: Final = 1.0
+"""Time after the device should have finished a chunk from which its downloads are considered stalled."""
+
+_STALLED_SECONDS: Final = 15.0
+"""Maximum device time of a job's stalled items. If their source recovers, the worker has to run all of them."""
+
+_MIN_STALLED: Final = 16
+_JOB_WINDOWS: Final = 4
+_ALL_WINDOWS: Final = 8
+"""Maximum stalled items of one job and of all jobs, in multiples of the worker's window."""
+
+_URI_ITEM_BYTES: Final = 64 * 1024
+"""A larger item has its media inline."""
+
+_JOBS: Final = 1024
+
+
+@dataclass(slots=True)
+class _Source:
+    """How a job's downloads fare on one worker.
+
+    Attributes:
+        is_stalled: whether its next items are expected to stall too.
+        success_time: when the last one succeeded, by `time.monotonic`.
+    """
+
+    is_stalled: bool
+    success_time: float = -math.inf
+
+
+class Admission:
+    """Admits work until the worker's device, decoders, window or bytes are full.
+
+    Items that wait for a remote source fill none of these. The scheduler does not see downloads, so it takes a chunk
+    for *stalled* once it is overdue, or from the start if its job's downloads have been failing.
+
+    Args:
+        worker: the worker; `update` brings later records of it.
+        config: the scheduler's limits and times.
+        chunks: a live view of the chunks that the worker holds.
+    """
+
+    def __init__(self, worker: WorkerRecord, config: SchedulerConfig, chunks: Collection[Chunk]) -> None:
+        self._worker = worker
+        self._config = config
+        self._chunks = chunks
+        self._sources: OrderedDict[str, _Source] = OrderedDict()
+        self._idle_time = -math.inf
+        """When a heartbeat last reported an empty pipeline."""
+        self.pace = self._pace_of(worker)
+
+    def update(self, worker: WorkerRecord) -> None:
+        """Take in the worker's latest record."""
+        if (worker.item_seconds, worker.free_bytes) != (self._worker.item_seconds, self._worker.free_bytes):
+            self.pace = self._pace_of(worker)
+        if worker.beat != self._worker.beat and not worker.inflight_items:
+            self._idle_time = time.monotonic()
+        self._worker = worker
+
+    def _pace_of(self, worker: WorkerRecord) -> Pace:
+        config = self._config
+        return Pace(worker.item_seconds, config.chunk_seconds, config.chunk_items, worker.free_bytes)
+
+    @property
+    def has_stalled(self) -> bool:
+        """Whether the worker holds stalled items."""
+        return any(chunk.is_stalled for chunk in self._chunks)
+
+    @property
+    def shared_window(self) -> int:
+        """The maximum items that the worker may hold from all schedulers. Redis counts the stalled ones too."""
+        return self.pace.window(self._worker.window) + 2 * _ALL_WINDOWS * self._worker.window * self.has_stalled
+
+    def room(self, promised: int, workers: int) -> int:
+        """Return how many items to claim now, given those `promised` to the worker and the size of the fleet.
+
+        It is 0 until a whole chunk or half the window fits, so that chunks do not crumble into small ones. The worker
+        holds an item until its result is committed.
+        """
+        window = self.pace.window(self._worker.window)
+        most = self.pace.chunk(window)
+        held = stalled = size = 0
+        running = []
+        for chunk in self._chunks:
+            held += len(chunk.lease.items) - chunk.committed
+            size += chunk.waiting_bytes
+            if chunk.is_stalled:
+                stalled += len(chunk.waiting)
+            elif chunk.waiting and not chunk.lease.is_range:
+                running.append(chunk)
+        room = window - promised - held + min(stalled, _ALL_WINDOWS * self._worker.window)
+        if room < min(most, (window + 1) // 2) or size >= self._max_bytes(workers) or self._is_busy(running):
+            return 0
+        return min(room, most)
+
+    def _max_bytes(self, workers: int) -> int:
+        wanted = inflight_bytes(self._config, self._worker)
+        return self._config.inflight_bytes or min(wanted, max(_SCHEDULER_BYTES // max(workers, 1), _MIN_BYTES))
+
+    def _is_busy(self, running: Collection[Chunk]) -> bool:
+        segments = [(chunk.model, chunk.frames) for chunk in running if chunk.is_video]
+        has_free_decoder = self.pace.wants_segment(segments, self._worker.message.video_decoders)
+        waiting: Counter[str] = Counter()
+        for chunk in running:
+            if not (chunk.is_video and has_free_decoder):
+                waiting[chunk.model] += chunk.weight * len(chunk.waiting)
+        return self.pace.is_busy(waiting, self._worker.window)
+
+    def saturated_jobs(self) -> list[str]:
+        """Return the jobs of which the worker holds as many stalled items as it may."""
+        counts: Counter[tuple[str, str]] = Counter()
+        for chunk in self._chunks:
+            if chunk.is_stalled:
+                counts[chunk.lease.job_id, chunk.model] += len(chunk.waiting)
+        window = self._worker.window
+        is_full = counts.total() >= _ALL_WINDOWS * window
+        return [
+            job_id
+            for (job_id, model), count in counts.items()
+            if is_full or count >= min(_JOB_WINDOWS * window, self._stalled_items(model))
+        ]
+
+    def _stalled_items(self, model: str) -> float:
+        measured = self._worker.item_seconds
+        rate = 1 / measured[model] if model in measured else expected_rate(measured, [model])
+        return max(_STALLED_SECONDS * rate, _MIN_STALLED)
+
+    def admit(self, chunk: Chunk) -> None:
+        """Note a new chunk, which is among those that the worker holds."""
+        if chunk.lease.is_range or chunk.is_video:
+            return
+        costs = self._worker.item_seconds
+        ahead = sum(costs.get(each.model, 0.0) * each.weight * len(each.waiting) for each in self._counted())
+        chunk.due_time = chunk.start_time + ahead + _OVERDUE_SECONDS
+        if _is_remote(chunk.lease.items[0]):
+            chunk.is_stalled = chunk.is_apart = self._source_of(chunk).is_stalled
+
+    def note_success(self, chunk: Chunk) -> None:
+        """Note that an item of a chunk has succeeded."""
+        if (source := self._sources.get(chunk.lease.job_id)) is not None:
+            source.is_stalled, source.success_time = False, time.monotonic()
+
+    def mark_overdue(self) -> None:
+        """Mark the chunks as stalled whose remote items should have been answered by now."""
+        now = time.monotonic()
+        for chunk in self._counted():
+            if chunk.model in self._worker.item_seconds:
+                is_overdue = now > chunk.due_time
+            else:  # loading the model, and its first batch, may take any time
+                is_overdue = chunk.model in self._worker.loaded and self._idle_time > chunk.due_time
+            if not is_overdue:
+                continue
+            chunk.due_time = math.inf
+            if any(map(_is_remote, chunk.waiting.values())):
+                chunk.is_stalled, source = True, self._source_of(chunk)
+                source.is_stalled |= source.success_time < chunk.start_time
+
+    def _counted(self) -> list[Chunk]:
+        return [chunk for chunk in self._chunks if not (chunk.is_stalled or chunk.lease.is_range)]
+
+    def _source_of(self, chunk: Chunk) -> _Source:
+        job_id = chunk.lease.job_id
+        # Ranges requeue the items whose downloads were slow or failed.
+        source = self._sources.setdefault(job_id, _Source(is_stalled=chunk.lease.has_ranges))
+        self._sources.move_to_end(job_id)
+        if len(self._sources) > _JOBS:
+            self._sources.popitem(last=False)
+        return source
+
+
+def inflight_bytes(config: SchedulerConfig, worker: WorkerRecord) -> int:
+    """Return the maximum bytes of the items that a worker works on at once."""
+    decoders = max(worker.message.decode_threads, worker.message.video_decoders)
+    return config.inflight_bytes or min(max(decoders * _BYTES_PER_DECODER, _MIN_BYTES), _MAX_BYTES)
+
+
+def _is_remote(item: LeasedItem) -> bool:
+    if len(item.data) > _URI_ITEM_BYTES or item.blob or b"://" not in item.data:
+        return False
+    return any(each.uri and not each.uri.startswith("file:") for each in vision_pb2.Item.FromString(item.data).media)

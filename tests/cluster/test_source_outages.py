@@ -1,0 +1,122 @@
+"""Jobs whose web server is down, partly dead, or asks them to wait."""
+
+from collections import Counter
+from contextlib import closing
+
+import pytest
+from benchmarks.harness.slow_server import Site, serving
+from tests.support.ports import free_port
+from tests.support.range_cluster import CLASSIFIER, RangeCluster, image
+from tests.support.waiting import block_until
+
+from zoofleet import Classify, Client, JobMode, JobState, Manifest, Output, read_output
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+COUNT = 120
+MODES = {JobMode.RANGES: ("--manifest-window", "32"), JobMode.ITEMS: ()}
+
+
+class Web(Site):
+    """Serves `/N.png` with the label N, until `good_count` requests are used up. Other paths name their status."""
+
+    good_count = float("inf")
+
+    def __init__(self):
+        super().__init__()
+        self.served, self.refused = set(), Counter()
+
+    def answer(self, head):
+        name = head.split(" ")[1].split("/")[1]
+        self.good_count -= 1
+        self.refused[name] += self.good_count < 0 and name not in self.served
+        if self.good_count < 0 or not name.endswith(".png"):
+            status, _, wait = ("502" if self.good_count < 0 else name).partition("-")
+            header = f"Retry-After: {wait}\r\n" if wait else ""
+            return f"HTTP/1.1 {status} -\r\n{header}Content-Length: 0\r\n\r\n".encode()
+        self.served.add(name)
+        body = image(int(name.removesuffix(".png")))
+        return b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+
+
+@pytest.fixture
+def web():
+    with serving(Web()) as web:
+        yield web
+
+
+@pytest.fixture
+def dead():
+    return f"http://127.0.0.1:{free_port()}"
+
+
+@pytest.fixture
+def cluster(web, dead, redis_server, tmp_path):
+    with closing(RangeCluster(redis_server.url, tmp_path, web.url, dead)) as cluster:
+        yield cluster
+    print((tmp_path / "cluster.log").read_text(errors="replace")[-10_000:])
+
+
+def good(web):
+    return [f"{web.url}/{number}.png" for number in range(1, COUNT + 1)]
+
+
+def submit(client, folder, urls):
+    (folder / "urls.txt").write_text("\n".join(urls))
+    output = Output((folder / "out").as_uri())
+    return client.create_job(Manifest((folder / "urls.txt").as_uri()), [Classify(CLASSIFIER)], output=output)
+
+
+def labels_of(client, job):
+    """Return each URL's label, or None for an error, once the job has ended."""
+    job = client.wait_output(job.name, timeout=200)
+    rows = read_output(job.output.uri, columns=["item", "labels"]).to_pylist()
+    assert len(rows) == job.item_count
+    return {row["item"]: (row["labels"] or [None])[0] for row in rows}
+
+
+@pytest.mark.parametrize(("mode", "good_count"), [(JobMode.RANGES, 30), (JobMode.ITEMS, 30), (JobMode.RANGES, 0)])
+def test_a_job_waits_while_its_only_server_is_down(cluster, web, tmp_path, mode, good_count):
+    cluster.start_schedulers(1, *MODES[mode])
+    cluster.start_worker("a")
+    web.good_count = good_count
+    with Client(cluster.addresses[0]) as client:
+        job = submit(client, tmp_path, good(web))
+        block_until(lambda: "HTTP status 502" in str(client.get_job(job.name).wait_reason), "a wait reason")
+        block_until(lambda: max(dict(web.refused).values()) > 4, "more attempts than an item's retries allow")
+        web.good_count = float("inf")
+        assert labels_of(client, job) == {url: number for number, url in enumerate(good(web), 1)}
+        assert client.get_job(job.name).mode is mode
+
+
+def test_a_job_fails_if_its_only_server_stays_down(cluster, web, tmp_path):
+    cluster.start_schedulers(1, "--load-timeout", "3")
+    cluster.start_worker("a")
+    web.good_count = 30
+    with Client(cluster.addresses[0]) as client:
+        name = submit(client, tmp_path, good(web)).name
+        block_until(lambda: client.get_job(name).finished, "the job's end")
+        job = client.get_job(name)
+        assert job.state is JobState.FAILED
+        assert web.url in str(job.error) and "HTTP status 502" in str(job.error)
+
+
+@pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.name)
+def test_dead_hosts_and_urls_are_no_outage(cluster, web, dead, tmp_path, mode):
+    cluster.start_schedulers(1, *MODES[mode], "--load-timeout", "3600")
+    cluster.start_worker("a")
+    first, last = [f"{dead}/{n}.png" for n in range(20)], [f"{web.url}/500/{n}.png" for n in range(20)]
+    with Client(cluster.addresses[0]) as client:
+        labels = labels_of(client, submit(client, tmp_path, [*first, *good(web), *last]))
+    assert labels == dict.fromkeys(first + last) | {url: number for number, url in enumerate(good(web), 1)}
+
+
+def test_a_long_retry_after_fails_the_item_and_a_shorter_one_is_explained(cluster, web, tmp_path):
+    cluster.start_schedulers(1, "--load-timeout", "1000")
+    with serving(Web()) as other, Client(cluster.addresses[0]) as client:
+        cluster.start_worker("a", prefixes=[*cluster.prefixes, "--uri-prefix", other.url])
+        urls = [f"{web.url}/1.png", f"{other.url}/503-3600/a.png"]
+        assert labels_of(client, submit(client, tmp_path, urls)) == dict(zip(urls, (1, None), strict=True))
+        (tmp_path / "second").mkdir()
+        job = submit(client, tmp_path / "second", [f"{web.url}/503-900/a.png"])
+        block_until(lambda: web.url in str(client.get_job(job.name).wait_reason), "a wait reason")

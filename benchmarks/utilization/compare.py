@@ -79,11 +79,19 @@ ROWS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """The device's batches in one job: start, end and items, (N, 3). `end` is when the measurement ended."""
+    """How a job has used the device.
+
+    Attributes:
+        batches: the start, end and items of each batch, (N, 3).
+        end: when the measurement ended.
+        is_complete: whether all good items have run.
+        exit_time: when the command ended, if it did by itself.
+    """
 
     batches: npt.NDArray[np.float64]
     end: float
     is_complete: bool
+    exit_time: float | None = None
 
     def cells(self, slowdown: float) -> list[str]:
         starts, ends, counts = self.batches.T
@@ -94,6 +102,7 @@ class Usage:
             f"{counts.sum() / seconds * slowdown:,.0f}",
             f"{seconds:.1f}{'' if self.is_complete else ', cancelled'}",
             f"{max(longest, 0):.1f}",
+            "" if self.exit_time is None else f"{self.exit_time - self.end:.0f}",
         ]
 
 
@@ -123,7 +132,7 @@ class Cluster:
             "XDG_STATE_HOME": str(folder / "state"),
         }
         options = ("--port", "0", "--data-dir", str(folder / "data"), "--uri-network", "127.0.0.0/8")
-        up = self._start("up", *options, "--ready-file", str(ready))
+        up = self._start("up", *options, "--threads", str(CORES), "--ready-file", str(ready))
         stack.callback(up.wait)
         stack.callback(up.terminate)
         while not (ready.exists() and ready.read_text()):
@@ -163,7 +172,7 @@ class Cluster:
             batches = np.array(self._batches.read_text().rpartition("\n")[0].split(), float).reshape(-1, 3)
             done = batches[:, 2].sum() >= given.good
             if code == 0 or (done and given.bad):  # hanging URLs keep their job open for minutes
-                return Usage(batches, batches[-1, 1], is_complete=True)
+                return Usage(batches, batches[-1, 1], is_complete=True, exit_time=None if code is None else now)
             if code is not None or (now > started + START_SECONDS + limit and (done or not len(batches))):
                 raise SystemExit(self._log.read_text()[-5000:])
             if len(batches) and not done and now > batches[0, 0] + limit:
@@ -212,7 +221,8 @@ def main() -> None:
         clusters = {"this tree": Cluster(stack, root, None, slowdown)}
         if arguments.baseline:
             clusters[arguments.baseline] = Cluster(stack, root, built_tree(arguments.baseline), slowdown)
-        print("| row | version | device busy | items/s | seconds | longest idle, s |\n" + "| --- " * 6 + "|")
+        print("| row | version | device busy | items/s | seconds | longest idle, s | until exit, s |")
+        print("| --- " * 7 + "|")
         for row in arguments.rows:
             measure(row, clusters, store, arguments.seconds, slowdown)
 

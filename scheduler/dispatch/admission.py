@@ -96,7 +96,10 @@ class Admission:
     @property
     def shared_window(self) -> int:
         """The maximum items that the worker may hold from all schedulers. Redis counts the stalled ones too."""
-        return self.pace.window(self._worker.window) + 2 * _ALL_WINDOWS * self._worker.window * self.has_stalled
+        window = self.pace.window(self._worker.window)
+        # It also counts each range as a full chunk, whereas decoders and device time limit those of videos.
+        spans = sum(chunk.lease.is_range and chunk.is_video for chunk in self._chunks)
+        return window + spans * self.pace.chunk(window) + 2 * _ALL_WINDOWS * self._worker.window * self.has_stalled
 
     def room(self, promised: int, workers: int) -> int:
         """Return how many items to claim now, given those `promised` to the worker and the size of the fleet.
@@ -133,6 +136,15 @@ class Admission:
                 waiting[chunk.model] += chunk.weight * len(chunk.waiting)
         return self.pace.is_busy(waiting, self._worker.window)
 
+    def wants_video_range(self) -> bool:
+        """Return whether the worker should get another range before it asks for one, to fill its decoders."""
+        ranges = [chunk for chunk in self._chunks if chunk.lease.is_range]
+        # A range without segments indexes files. The worker runs one of those at a time.
+        if not all(chunk.is_video for chunk in ranges) or sum(not chunk.segments for chunk in ranges) > 1:
+            return False
+        spans = [(chunk.model, chunk.segments, chunk.frames) for chunk in ranges if chunk.segments]
+        return self.pace.wants_span(spans, self._worker.message.video_decoders)
+
     def saturated_jobs(self) -> list[str]:
         """Return the jobs of which the worker holds as many stalled items as it may."""
         counts: Counter[tuple[str, str]] = Counter()
@@ -154,6 +166,8 @@ class Admission:
 
     def admit(self, chunk: Chunk) -> None:
         """Note a new chunk, which is among those that the worker holds."""
+        if chunk.lease.is_range and chunk.is_video:
+            chunk.count_span()
         if chunk.lease.is_range or chunk.is_video:
             return
         costs = self._worker.item_seconds

@@ -13,6 +13,7 @@ import grpc.aio
 
 from zoofleet import errors
 from zoofleet._inputs.ranges import MAX_STEP_BYTES
+from zoofleet._outputs.parts import BUCKET_WRITES
 from zoofleet._storage.storage import Storage
 from zoofleet._values.attachments import FilePart
 from zoofleet._wire.backoff import backoff
@@ -66,7 +67,7 @@ class RangeContext:
     def of(cls, queue: Queue, fleet: Fleet, config: SchedulerConfig) -> RangeContext:
         """Make the context of a scheduler."""
         inputs = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes)
-        return cls(queue, fleet, config, inputs, Storage(config.output_prefixes))
+        return cls(queue, fleet, config, inputs, Storage(config.output_prefixes, connections=BUCKET_WRITES))
 
 
 class DeclinedError(Exception):

@@ -8,6 +8,7 @@ import logging
 import math
 import time
 import uuid
+import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 import grpc.aio
+from google.protobuf.message import DecodeError
 
 from zoofleet._catalog import ModelName
 from zoofleet._inputs.retries import is_throttled, retry_after, server_wait
@@ -39,8 +41,8 @@ from zoofleet.errors import InternalError, ItemTooLargeError, UnavailableError, 
 from zoofleet.scheduler.dispatch.inbox import Inbox
 from zoofleet.scheduler.queue.attachments import Attachments, is_blob_name, prefix_of
 from zoofleet.scheduler.queue.job_policy import weight_of
-from zoofleet.scheduler.queue.records import Lease, LeasedItem, ReadyResult
-from zoofleet.v1 import vision_pb2, vision_pb2_grpc
+from zoofleet.scheduler.queue.records import RANGE_MARK, Lease, LeasedItem, ReadyResult
+from zoofleet.v1 import ranges_pb2, video_ranges_pb2, vision_pb2, vision_pb2_grpc
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
@@ -84,7 +86,8 @@ class Chunk:
         sent: whether the worker may have seen an item of it.
         lock: held while results are committed, so that commits follow one another.
         span: its span where its job is traced, else None.
-        frames: the frames that its segment has for the model; `weight` until they are counted.
+        frames: the frames that its segment or span has for the model; `weight` until they are counted.
+        segments: the segments of its span, if it is the range of one.
         start_time: when it was leased, by `time.monotonic`.
         due_time: when its results are overdue, by the same clock.
         is_stalled: whether its items are taken to wait for their source; see `Admission`.
@@ -110,6 +113,7 @@ class Chunk:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     span: Span | None = None
     frames: int = field(init=False)
+    segments: int = 0
     start_time: float = field(default_factory=time.monotonic)
     due_time: float = math.inf
     is_stalled: bool = False
@@ -136,6 +140,15 @@ class Chunk:
         items = (vision_pb2.Item.FromString(item.data) for item in self.waiting.values())
         taken = (each for item in items for media in item.media for each in media.segment.taken)
         self.frames = sum(len(each.frames) for each in taken if each.options == options) or self.frames
+
+    def count_span(self) -> None:
+        """Set `segments`, and `frames` for all tasks, of a range of videos. The worker reports a damaged one."""
+        with suppress(DecodeError, zlib.error):
+            if data := ranges_pb2.Range.FromString(self.lease.items[0].data.removeprefix(RANGE_MARK)).video.span:
+                span = video_ranges_pb2.VideoSpan.FromString(zlib.decompress(data))
+                segments = [media.segment for file in span.files for each in file.segments for media in each.item.media]
+                self.segments = len(segments)
+                self.frames = sum(len(taken.frames) for segment in segments for taken in segment.taken)
 
     def accept_attachments(self) -> None:
         """Keep large results out of Redis. An older worker ignores this, and sends them in the result."""

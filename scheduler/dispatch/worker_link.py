@@ -195,6 +195,8 @@ class WorkerLink:
             end_span(chunk.span, error)
             if chunk.lease.is_range:
                 self._range_started(token)
+                if self._range and self._admission.wants_video_range():
+                    self._range_started(self._range)
                 self._wake.set()
         return chunk
 
@@ -310,16 +312,19 @@ class WorkerLink:
                 self._idle.probe(kind)
             return
         is_stale = kind != self.kind  # its range has started all items meanwhile
+        if lease is not None:
+            self._send(lease)
         if lease is not None and lease.is_range:
-            self._range = lease.token
+            if self._admission.wants_video_range():
+                self._started_range = lease.token
+            else:
+                self._range = lease.token
         if is_stale or (lease is not None and lease.attempts):
             self._wake.set()  # it may be the one worker that is reserved for the quarantine
         else:
             self._idle.add(self)
-        if lease is not None:
-            self._send(lease)
-            if lease.more:
-                self._idle.probe(kind, 2)
+        if lease is not None and lease.more:
+            self._idle.probe(kind, 2)
 
     @property
     def _is_open(self) -> bool:

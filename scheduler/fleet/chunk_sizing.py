@@ -35,6 +35,9 @@ _DECODE_SECONDS: Final = SEGMENT_FRAMES * 0.05
 _UNREPORTED_DECODERS: Final = 2
 """The video decoders that every worker has."""
 
+_SPAN_DECODERS: Final = 8
+"""The decoders that one span keeps busy. Its files are read one after the other."""
+
 
 class Pace:
     """What items cost one worker, as of a heartbeat.
@@ -91,6 +94,18 @@ class Pace:
         most = decoders + math.ceil(decoders / 8) if decoders else _UNREPORTED_DECODERS
         seconds = sum(self._item_seconds.get(model, math.inf) * frames for model, frames in segments)
         return len(segments) < most and seconds <= _DECODE_SECONDS
+
+    def wants_span(self, spans: Sequence[tuple[str, int, int]], decoders: int) -> bool:
+        """Return whether a worker's spans of videos fill neither its decoders nor its device.
+
+        Args:
+            spans: the model, the segments and the analyzed frames of each span that it holds.
+            decoders: `Worker.video_decoders`.
+        """
+        # On average, half of a span's segments are done, or have not been read yet.
+        segments = sum(count for _, count, _ in spans) / 2
+        seconds = sum(self._item_seconds.get(model, math.inf) * frames for model, _, frames in spans) / 2
+        return decoders > _SPAN_DECODERS and segments < decoders and seconds <= _DECODE_SECONDS
 
     def is_busy(self, waiting: Mapping[str, int], window: int) -> bool:
         """Return whether the worker, which works on `window` items at once, has enough with so many of each model.

@@ -83,6 +83,7 @@ class FolderSink(Sink):
             frames,
             last=part.last,
             layout=replace(Layout.of_job(job.spec), image_ids=image_ids),
+            folder=job.spec.output.uri,
         )
         folder.set_aside(job.spec.output.format, output.parts, made.entry["sha256"])
         for file in reversed(made.files):  # the part itself comes last, so that it is never there without the others

@@ -52,6 +52,7 @@ def encode_part(
     *,
     last: bool = False,
     layout: Layout | None = None,
+    folder: str = "file:",
 ) -> Part:
     """Encode a part.
 
@@ -64,6 +65,7 @@ def encode_part(
         frames: for a job of videos, what has seen the results before these. The part then has those of frames.
         last: whether no results follow these.
         layout: that of the job.
+        folder: the URI of the folder that `write` writes to.
     """
     count = errors = 0
     encoder = FORMATS[output_format]
@@ -74,7 +76,7 @@ def encode_part(
             count, errors = count + 1, errors + ("error" in row[2])
             yield row
 
-    with in_parallel(write) as write_later:
+    with in_parallel(write, folder) as write_later:
         records = with_files(counted(), lambda place: f"{first + place:08d}", write_later)
         files = encoder.encode(records, layout or Layout(of_frames=frames is not None), number)
     return Part(tuple(File(*file) for file in files.items()), count, errors)

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Final
 
+from zoofleet._outputs.parts import BUCKET_WRITES
 from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
@@ -57,7 +58,7 @@ class OutputWriter:
         self._config = config
         self._queue = queue
         self._store = store
-        self._storage = Storage(config.output_prefixes)
+        self._storage = Storage(config.output_prefixes, connections=BUCKET_WRITES)
         self._videos = FollowedJobs(queue)
         self._lock = min(_LOCK, config.lease)
         self._progress = Progress(store, self._lock, config.output_timeout)

@@ -56,7 +56,7 @@ class Staging:
             self._storage.write(self._prefix + stage + _FILES, "\n".join(files).encode())
             with (
                 self._storage.writing(self._folder) as put,
-                in_parallel(lambda file: put(file.name, file.data)) as write,
+                in_parallel(lambda file: put(file.name, file.data), self._folder) as write,
             ):
                 for name, data in files.items():
                     write(File(name, data))

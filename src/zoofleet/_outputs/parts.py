@@ -30,6 +30,9 @@ TABLE_FILES: Final = "_zoofleet"
 BREATH: Final = 0.0001
 """A pause between results, in which the event loop gets the interpreter. Otherwise it waits 5 ms for it each time."""
 
+BUCKET_WRITES: Final = 128
+"""The files of one part that are written to a bucket at once: 1,280 per second if each takes 100 ms."""
+
 _PARALLEL_WRITES: Final = 32
 _PARALLEL_BYTES: Final = 64 * 1024 * 1024
 """Maximum label maps and flows of a part that are written at once, and their maximum total size."""
@@ -54,18 +57,20 @@ class File:
 
 
 @contextmanager
-def in_parallel(write: Callable[[File], None]) -> Iterator[Callable[[File], None]]:
-    """Yield a function that writes a file in the background. The block ends when all are written, or one has failed."""
+def in_parallel(write: Callable[[File], None], folder: str = "file:") -> Iterator[Callable[[File], None]]:
+    """Yield a function that writes a file in the background. The block ends when all are written, or one has failed.
+
+    If the URI of their `folder` is in a bucket, more files are written at once.
+    """
+    most = _PARALLEL_WRITES if folder.startswith("file:") else BUCKET_WRITES
     pending: deque[tuple[Future[None], int]] = deque()
 
     def write_later(file: File) -> None:
-        while pending and (
-            len(pending) >= _PARALLEL_WRITES or sum(size for _, size in pending) + len(file.data) > _PARALLEL_BYTES
-        ):
+        while pending and (len(pending) >= most or sum(size for _, size in pending) + len(file.data) > _PARALLEL_BYTES):
             pending.popleft()[0].result()
         pending.append((threads.submit(write, file), len(file.data)))
 
-    with ThreadPoolExecutor(_PARALLEL_WRITES, "output") as threads:
+    with ThreadPoolExecutor(most, "output") as threads:
         yield write_later
         for future, _ in pending:
             future.result()

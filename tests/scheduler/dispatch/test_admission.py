@@ -1,14 +1,20 @@
 """How much a worker gets at once: videos, large photos, and items whose downloads hang."""
 
+import zlib
+
 import pytest
 from tests.support.scheduler.cluster import assert_right, messages, numbered
 from tests.support.scheduler.queue_steps import MODEL
 from tests.support.waiting import further_calls, until
 
 from zoofleet._values.segment_items import segment_item
+from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.dispatch import admission
 from zoofleet.scheduler.dispatch.dispatcher import Dispatcher
-from zoofleet.v1 import jobs_pb2, vision_pb2
+from zoofleet.scheduler.dispatch.task_stream import Chunk
+from zoofleet.scheduler.fleet.registry import WorkerRecord
+from zoofleet.scheduler.queue.records import RANGE_MARK, Lease, LeasedItem
+from zoofleet.v1 import fleet_pb2, jobs_pb2, ranges_pb2, video_ranges_pb2, vision_pb2
 
 HANGING = "sleep 3600"
 
@@ -75,3 +81,27 @@ async def test_local_files_that_take_long_are_device_work(cluster, monkeypatch):
     await start_worker(cluster, 1000)
     await cluster.client.create(hanging(20, "file:///data"))
     assert await settled_count(cluster, 3) == 3
+
+
+def span_lease(token, segments, frames):
+    """Return the lease of a span, or without segments of a range that indexes files."""
+    segment = {"item": {"media": [{"segment": {"taken": [{"frames": range(frames)}]}}]}}
+    span = video_ranges_pb2.VideoSpan(files=[{"segments": [segment] * segments}]).SerializeToString()
+    data = RANGE_MARK + ranges_pb2.Range(video={"span": zlib.compress(span) if segments else b""}).SerializeToString()
+    task = vision_pb2.Task(model=MODEL, video={}).SerializeToString()
+    return Lease(token, "job", "default", 0, token, 0, task, (LeasedItem(token, "", data),))
+
+
+@pytest.mark.parametrize(
+    ("decoders", "segments", "frames", "count"),
+    [(32, 8, 20, 8), (32, 8, 256, 3), (8, 1, 20, 1), (0, 1, 20, 1), (32, 0, 0, 2)],
+    ids=["decoders", "device", "few decoders", "older worker", "indexing"],
+)
+def test_ranges_of_videos_are_admitted_until_the_decoders_or_the_device_are_full(decoders, segments, frames, count):
+    message = fleet_pb2.Worker(video_decoders=decoders)
+    worker = WorkerRecord("w", "w", "", 1024, 0, 0, False, frozenset(), {}, 0, message, {MODEL: 0.005})
+    held = admission.Admission(worker, SchedulerConfig(), chunks := [])
+    while not chunks or held.wants_video_range():
+        chunks.append(Chunk(span_lease(len(chunks), segments, frames)))
+        held.admit(chunks[-1])
+    assert len(chunks) == count

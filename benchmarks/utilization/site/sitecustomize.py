@@ -118,7 +118,7 @@ def simulate_networks() -> None:
 
     def segment(_runner: Any, batch: Any, _plan: Any) -> Any:
         device.launch("segmenter", len(batch))
-        return [torch.ones(item.image_size, dtype=torch.uint8) for item in batch]
+        return {"out": [None] * len(batch)}
 
     def detect(_runner: Any, batch: Any, _plan: Any) -> Any:
         sleep_until(device.launch("detector", len(batch)))
@@ -128,7 +128,8 @@ def simulate_networks() -> None:
     replace(HostTransfer, lanes=lambda *_: 1, to_host=to_host)
     runners, kinds = task_runners._RUNNERS, task_runners.TaskKind
     replace(runners[kinds.CLASSIFY], outputs=classify)
-    replace(runners[kinds.SEGMENT], _label_maps=segment)
+    replace(runners[kinds.SEGMENT], outputs=segment)
+    replace(task_runners, upsampled_argmax=lambda _logits, size: torch.ones(size, dtype=torch.uint8))
     replace(runners[kinds.DETECT], outputs=detect)
     load = loading._LOADERS["onnx"]
     loading._LOADERS["onnx"] = lambda name, _, config: load(name, torch.device("cuda:0"), config)

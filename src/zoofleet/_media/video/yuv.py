@@ -70,7 +70,7 @@ def colors_of(frame: Frame) -> tuple[int, bool] | None:
         source.format.name not in ("yuv420p", "yuvj420p")
         or source.width * source.height < _MIN_PIXELS
         or source.width % 2
-        or source.height % 2
+        or source.height % 4  # PyAV reads the planes of other heights from the wrong offsets
         or source.interlaced_frame
         or source.color_trc in hdr.TRANSFERS
         or source.colorspace not in MATRICES

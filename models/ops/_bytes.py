@@ -15,7 +15,7 @@ from torch import Tensor
 
 from zoofleet.models.ops import _library
 
-__all__ = ["look_up", "resize_bytes", "resize_like_opencv", "resize_like_torch", "resize_yuv"]
+__all__ = ["look_up", "resize_bytes", "resize_like_opencv", "resize_like_torch", "resize_yuv", "resize_yuv_frames"]
 
 
 def resize_bytes(
@@ -98,6 +98,27 @@ def resize_yuv(
     _library.check(
         _library.cpu.zoofleet_bilinear_yuv(params, _library.YuvImage(planes.ctypes.data, coefficients), *targets)
     )
+    return output
+
+
+def resize_yuv_frames(
+    planes: npt.NDArray[np.uint8], rows: Sequence[int], coefficients: tuple[int, ...], size: tuple[int, int]
+) -> npt.NDArray[np.uint8]:
+    """Return `resize_yuv`, like OpenCV, of some `rows` of frames (N, 3 * H / 2, W), as uint8 (len(rows), h, w, 3).
+
+    Raises:
+        ValueError: `planes` is not a contiguous array of that shape, or lacks a row.
+    """
+    if planes.dtype != np.uint8 or planes.ndim != 3 or planes.shape[1] % 3 or not planes.flags.c_contiguous:
+        raise ValueError(f"planes is {planes.shape} {planes.dtype}, not contiguous (N, 3 * H / 2, W) of uint8")
+    if not all(0 <= row < len(planes) for row in rows):
+        raise ValueError(f"rows is {rows}; accepted: 0 to {len(planes) - 1}")
+    output = np.empty((len(rows), *size, 3), np.uint8)
+    params = _library.BilinearParams(planes.shape[1] // 3 * 2, planes.shape[2], 0, 0, *size)
+    source, target, step = planes.ctypes.data, output.ctypes.data, 3 * size[0] * size[1]
+    images = [_library.YuvImage(source + row * planes.strides[0], coefficients) for row in rows]
+    for at, image in enumerate(images):
+        _library.check(_library.cpu.zoofleet_bilinear_yuv(params, image, None, target + at * step))
     return output
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import io
 import json
 import os
@@ -25,6 +26,8 @@ from zoofleet import _launcher
 from zoofleet._inputs.reading import parquet_file
 from zoofleet._local.program import Program
 from zoofleet._media.image.images import decode_image
+from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.video_tracking import Trackers
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.ffmpeg import forkserver
 from zoofleet.worker.plans.search_client import SearchProcesses
@@ -32,6 +35,7 @@ from zoofleet.worker.plans.trial import Request
 from zoofleet.worker.runtime.onnx.process import ModelProcess
 from zoofleet.worker.runtime.onnx.stored import write_graph
 from zoofleet.worker.runtime.weights import conversion
+from zoofleet.worker.video.side_processes import SideProcesses
 
 pytestmark = pytest.mark.slow
 
@@ -75,6 +79,13 @@ async def video_decoder(folder):
         forkserver._server.close()
 
 
+async def tracking(folder):
+    make = functools.partial(Trackers, [], vision_pb2.Checkpoint(), is_live=False)
+    async with SideProcesses("tracking").host(make) as trackers:
+        assert await trackers.call(Trackers.follow, []) == []
+        trackers._process._child.kill()
+
+
 async def graph_check(folder):
     (folder / conversion.UPLOAD).write_bytes(graphs.classifier())
     child = conversion.Child("zoofleet.worker.runtime.onnx.graph_check", "checking", "", 300)
@@ -113,7 +124,9 @@ def scripts(tmp_path):
     return folder
 
 
-@pytest.mark.parametrize("start", [onnx_model, parquet, video_decoder, graph_check, plan_search, heic, server])
+@pytest.mark.parametrize(
+    "start", [onnx_model, parquet, video_decoder, tracking, graph_check, plan_search, heic, server]
+)
 async def test_a_child_is_isolated_and_limited(start, scripts, tmp_path, monkeypatch):
     report = tmp_path / "report.json"
     (tmp_path / "sitecustomize.py").write_text(REPORTER.format(libraries=LIBRARIES, path=str(report)))

@@ -1,7 +1,8 @@
 """`AnalyzeVideo`: any number of tasks over one decode of one video.
 
 A call is a line: decode the video while it arrives (`frames.py`, `live_frames.py`), make items of its frames, run
-those, and write the results in frame order. It decodes a bounded way ahead of what is written.
+those, track their objects in a child process (`video_tracking.py`), and write the results in frame order. Each step
+takes all frames that are ready. It decodes a bounded way ahead of what is written.
 """
 
 from __future__ import annotations
@@ -9,41 +10,44 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Sequence
-from contextlib import nullcontext, suppress
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import grpc.aio
 from google.protobuf.duration_pb2 import Duration
 
-from zoofleet._media.image.reduction import original_size
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import shown
 from zoofleet._tracking.checkpoints import places_in
 from zoofleet._wire import kinds
 from zoofleet._wire.fingerprints import checked_fingerprint
 from zoofleet._wire.levels import LEVEL, check_known
-from zoofleet._wire.parts import cut
+from zoofleet._wire.parts import cut, pack
 from zoofleet._wire.sampling import stream_of
 from zoofleet._wire.status import to_status
 from zoofleet._wire.traffic import is_bulk, size_of
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
-from zoofleet.v1.vision_pb2 import TrackingState
 from zoofleet.worker.api.draining import unless_draining
+from zoofleet.worker.api.frame_runs import FrameRuns
 from zoofleet.worker.api.video_preview import preview
 from zoofleet.worker.api.video_snapshots import Snapshots
-from zoofleet.worker.api.video_task import TaskState, keeps_yuv_for, min_side_for, task_state
+from zoofleet.worker.api.video_task import framing_for, task_state
+from zoofleet.worker.api.video_tracking import FrameToTrack, TaskToTrack, Trackers
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.engine.items import Item
 from zoofleet.worker.engine.pipeline import ITEM_COUNTS, Pipeline
 from zoofleet.worker.ffmpeg import forkserver
+from zoofleet.worker.ffmpeg.decode_file import Framing
 from zoofleet.worker.runtime.cache.model_cache import Residency
 from zoofleet.worker.video.camera_secrets import with_login
-from zoofleet.worker.video.frames import TakenFrame, VideoFrames
+from zoofleet.worker.video.frames import STARTED_FRAMES, TakenFrame, VideoFrames
 from zoofleet.worker.video.live_frames import LiveFrames
+from zoofleet.worker.video.side_processes import Hosted, SideProcesses
 
 __all__ = ["VideoCall"]
 
@@ -52,28 +56,42 @@ _LEAST_MAX_DELAY: Final = 0.05
 _MOST_MAX_DELAY: Final = 60.0
 """Seconds after a live frame's arrival in which its results should come."""
 
-_MAX_TRACK_ID: Final = 4_000_000_000
-"""Above this, a resumed call starts at 1 again, because track ids have 32 bits."""
+_CUDA_FRAMES: Final = 64
+"""Most frames of a file in flight on a GPU: two default batches of a detector."""
+
+_tracking: Final = SideProcesses("tracking")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _FrameWork:
-    """A frame whose results are being made.
+    """A frame whose results are being made. Its mappings are by the positions of tasks, in order.
 
     Attributes:
         frame: the frame.
-        states: the tasks that the frame has completed an item of, in their order.
-        results: the result of each. None where the frame skips the model.
+        answers: for each task that the frame has completed an item of, the model's result. None if it skips the model.
+        results: the final results.
+        checkpoint: for a live source, the serialized `Checkpoint` after the frame. Empty if no task tracks.
+        alive: for a live source, the ids of the tracks that have not ended.
     """
 
     frame: TakenFrame
-    states: list[TaskState] = field(default_factory=list)
-    results: list[asyncio.Task[vision_pb2.Result] | None] = field(default_factory=list)
+    answers: dict[int, asyncio.Future[vision_pb2.Result] | None] = field(default_factory=dict)
+    results: dict[int, vision_pb2.Result] = field(default_factory=dict)
+    checkpoint: bytes = b""
+    alive: Mapping[int, set[int]] = field(default_factory=dict)
 
-    def cancel(self) -> None:
-        """Drop what is not there yet."""
-        for result in filter(None, self.results):
-            result.cancel()
+    @property
+    def is_answered(self) -> bool:
+        """Whether all models are done with the frame."""
+        return all(answer is None or answer.done() for answer in self.answers.values())
+
+
+@dataclass(eq=False, slots=True)
+class _Tracks:
+    """What `Snapshots` needs to know of a tracker in the child process."""
+
+    options: vision_pb2.VideoTaskOptions
+    alive: set[int] = field(default_factory=set)
 
 
 class VideoCall:
@@ -87,6 +105,7 @@ class VideoCall:
         header: what to do with the video, as the client sent it.
         context: the call that results are written to.
         tenant: whose URIs and secrets the call may use; empty for none.
+        takes_batches: whether the client accepts several frames in a message.
 
     Raises:
         InvalidArgumentError: there are not 1 to 8 tasks, or one is not valid.
@@ -104,7 +123,10 @@ class VideoCall:
         header: vision_pb2.VideoHeader,
         context: grpc.aio.ServicerContext[Any, Any],
         tenant: str,
+        *,
+        takes_batches: bool,
     ) -> None:
+        self._takes_batches = takes_batches
         self._config = config
         self._storage = storage = storage.of(tenant)
         self._pipeline = pipeline
@@ -126,17 +148,22 @@ class VideoCall:
         self._size = size_of(context.invocation_metadata())
         live = header.live
         saved = live.resume_from
-        next_id = saved.next_track_id if 0 < saved.next_track_id <= _MAX_TRACK_ID else 1
-        self._tasks = [task_state(task, each, next_id) for task, each in zip(tasks, options, strict=True)]
+        self._tasks = [task_state(task, each) for task, each in zip(tasks, options, strict=True)]
+        for state in self._tasks:
+            state.shares_inputs = sum(task.kind is state.task.kind for task in tasks) > 1
+        self._runs = [FrameRuns(pipeline, state.task, None) for state in self._tasks]
         models, filters = [str(task.model) for task in tasks], [task.detect.categories for task in header.tasks]
         places = places_in(saved, list(zip(models, filters, options, strict=True)))
-        for state, place in zip(self._tasks, places, strict=True):
-            if state.tracker is not None and place is not None:
-                has_tracks = place < len(saved.tracking) and saved.HasField("time")
-                state.tracker.restore(saved.counts[place], saved.tracking[place] if has_tracks else TrackingState())
-        self._saved_time = saved.time.seconds + saved.time.nanos / 1e9 if saved.HasField("time") else None
-        self._time_shift = 0.0
-        """What the trackers' times are ahead of presentation times: they count from the checkpoint's frame."""
+        tracked = [
+            None if state.track_threshold is None else TaskToTrack(state.track_threshold, state.options, place)
+            for state, place in zip(self._tasks, places, strict=True)
+        ]
+        self._tracks = {place: _Tracks(task.options) for place, task in enumerate(tracked) if task}
+        self._new_trackers = functools.partial(Trackers, tracked, saved, is_live=header.HasField("live"))
+        self._trackers: Hosted[Trackers] | None = None
+        self._started: deque[_FrameWork | None] = deque()
+        """The frames that are not written yet. None follows the last one."""
+        self._has_started = asyncio.Event()
         self._preview_place = next((place for place, each in enumerate(options) if each.lines or each.zones), 0)
         self._preview_interval = self._next_preview = 0.0
         if live.HasField("preview_interval"):
@@ -166,21 +193,30 @@ class VideoCall:
             draining: the video is read no further once it is set.
 
         Raises:
+            InvalidArgumentError: the checkpoint to resume from is damaged.
             InvalidMediaError: no frame can be decoded.
             ItemTooLargeError: the video or its frames are over a limit.
             ResourceExhaustedError: a model does not fit, or there is no space for the video.
-            UnavailableError: the worker began to drain before the video was complete.
+            UnavailableError: the worker began to drain before the video was complete, or its tracking process ended.
         """
         ITEM_COUNTS.set(self._item_counts)
         forkserver.start()
+        if self._tracks:
+            _tracking.preload(Trackers.__module__, "scipy.optimize")
         for state in self._tasks:
             # What keeps a model from loading concerns the whole call.
             await unless_draining(draining, self._residency.load(state.task.model))
-        tasks = [state.task for state in self._tasks]
-        min_side = await unless_draining(draining, min_side_for(tasks, self._residency))
-        keeps_yuv = await unless_draining(draining, keeps_yuv_for(tasks, self._residency))
+        framing = await unless_draining(draining, framing_for(self._tasks, self._residency))
+        async with AsyncExitStack() as stack:
+            if self._tracks:
+                self._trackers = await stack.enter_async_context(_tracking.host(self._new_trackers))
+            await self._decode(framing, requests, draining)
+
+    async def _decode(self, framing: Framing, requests: AsyncIterator[Any], draining: asyncio.Event) -> None:
+        is_deep = self._config.on_cuda and not any(state.needs_few_frames for state in self._tasks)
+        limit = _CUDA_FRAMES if is_deep else STARTED_FRAMES
         frames = (
-            VideoFrames(self._config, self._options, min_side=min_side, keeps_yuv=keeps_yuv, size=self._size)
+            VideoFrames(self._config, self._options, framing=framing, frame_limit=limit, size=self._size)
             if self._max_delay is None
             else LiveFrames(
                 self._config,
@@ -190,8 +226,7 @@ class VideoCall:
                 is_camera=bool(self._uri),
                 reconnects=self._reconnects,
                 fingerprint=self._fingerprint,
-                min_side=min_side,
-                keeps_yuv=keeps_yuv,
+                framing=framing,
             )
         )
         filling = asyncio.create_task(self._fill(frames, requests, draining))
@@ -216,37 +251,36 @@ class VideoCall:
 
     async def _analyze(self, frames: VideoFrames) -> None:
         """Write what the container says, the results of each frame, and how the video ended."""
-        started: asyncio.Queue[_FrameWork | None] = asyncio.Queue()
         summary = vision_pb2.VideoSummary()
         try:
             async with asyncio.TaskGroup() as group:
                 # Results go out when they are there, however long the next frame takes.
-                group.create_task(self._write_all(frames, started))
-                await self._start_all(frames, started, summary)
-                started.put_nowait(None)
+                group.create_task(self._write_all(frames))
+                await self._start_all(frames, summary)
+                self._started.append(None)
+                self._has_started.set()
         except BaseExceptionGroup as failed:
             raise failed.exceptions[0] from None
         finally:
-            while not started.empty():
-                work = started.get_nowait()
-                if work is not None:
-                    work.cancel()
+            for runs in self._runs:
+                runs.close()
+            self._started.clear()
         summary.decoded_frame_count = frames.decoded_count
         summary.dropped_frame_count = frames.dropped_count
         await self._context.write(vision_pb2.AnalyzeVideoResponse(summary=summary))
 
-    async def _start_all(
-        self, frames: VideoFrames, started: asyncio.Queue[_FrameWork | None], summary: vision_pb2.VideoSummary
-    ) -> None:
+    async def _start_all(self, frames: VideoFrames, summary: vision_pb2.VideoSummary) -> None:
         """Start the tasks of all frames, and note in the summary why there are no more."""
         taken: Counter[int] = Counter()
         try:
-            async for frame in frames:
-                taken.update(frame.takers)
+            async for whole in frames:
+                run = whole[: self._max_frames and self._max_frames - summary.analyzed_frame_count]
+                taken.update(place for frame in run for place in frame.takers)
                 if not summary.analyzed_frame_count:
-                    await self._write_info(frames, frame)
-                started.put_nowait(await self._start(frame))
-                summary.analyzed_frame_count += 1
+                    await self._write_info(frames, run[0])
+                self._started += await self._start(run)
+                self._has_started.set()
+                summary.analyzed_frame_count += len(run)
                 if summary.analyzed_frame_count == self._max_frames:
                     break
             for place, state in enumerate(self._tasks):
@@ -261,7 +295,7 @@ class VideoCall:
             raise InvalidMediaError("the video has no frame that can be decoded")
 
     async def _write_info(self, frames: VideoFrames, first: TakenFrame) -> None:
-        height, width = original_size(first.image)
+        height, width = first.size
         info = vision_pb2.VideoInfo(
             width=width,
             height=height,
@@ -275,87 +309,98 @@ class VideoCall:
         )
         await self._context.write(vision_pb2.AnalyzeVideoResponse(info=info))
 
-    async def _start(self, frame: TakenFrame) -> _FrameWork:
-        """Start those tasks that the frame completes an item of, unless the client has the frame's results."""
-        work = _FrameWork(frame)
-        try:
-            for place in frame.takers:
-                state = self._tasks[place]
-                item = await state.add(frame.image, self._pipeline, self._residency)
+    async def _start(self, run: Sequence[TakenFrame]) -> list[_FrameWork]:
+        """Start the items that some frames complete, unless the client has their results."""
+        works = [_FrameWork(frame) for frame in run]
+        for place, state in enumerate(self._tasks):
+            taken = [work for work in works if place in work.frame.takers]
+            items = await state.add([work.frame for work in taken], self._pipeline, self._residency)
+            for work, item in zip(taken, items, strict=True):
                 # Tracks are the same ones only where they have seen all frames.
-                if item is not None and (frame.index > self._resume_after or state.tracker is not None):
-                    run = functools.partial(state.task.run, self._pipeline, str(frame.index), item)
-                    work.states.append(state)
-                    runs = state.needs_model(frame, place)
-                    work.results.append(await self._pipeline.start(run, bulk=state.task.bulk) if runs else None)
-        except BaseException:
-            work.cancel()
-            raise
-        return work
+                if item is not None and (work.frame.index > self._resume_after or place in self._tracks):
+                    needs_model = state.needs_model(work.frame, place)
+                    work.answers[place] = await self._start_item(place, work.frame, item) if needs_model else None
+        if not self._preview_interval and self._snapshots is None:
+            for frame in run:
+                frame.drop_pixels()
+        return works
 
-    async def _write_all(self, frames: VideoFrames, started: asyncio.Queue[_FrameWork | None]) -> None:
-        """Write the results of each frame in turn, once they are there."""
-        while (work := await started.get()) is not None:
-            try:
-                await asyncio.gather(*filter(None, work.results))
-                results = [
-                    await state.result(work.frame, each, self._pipeline)
-                    for state, each in zip(work.states, work.results, strict=True)
-                ]
-            finally:
-                work.cancel()
-            if self._saved_time is not None:
-                self._time_shift = max(_arrival(work.frame) - self._saved_time, 0.0) - work.frame.pts
-                self._saved_time = None
-            for state, result in zip(work.states, results, strict=True):
-                if state.tracker is not None:
-                    # In whole nanoseconds, as jobs have it, so that both count alike at exact thresholds.
-                    state.tracker.follow(result, int(work.frame.pts * 1e9) / 1e9 + self._time_shift)
-            if work.frame.index > self._resume_after:
-                await self._write_frame(work, results, await self._preview(work, results))
-            frames.finish(is_typical=None not in work.results)
+    async def _start_item(self, place: int, frame: TakenFrame, item: Item) -> asyncio.Future[vision_pb2.Result]:
+        slots, bulk = self._pipeline.slots, self._tasks[place].task.bulk
+        await slots.take(bulk=bulk)
+        answer = self._runs[place].add(str(frame.index), item)
+        answer.add_done_callback(lambda _: slots.release(bulk=bulk))
+        return answer
+
+    async def _write_all(self, frames: VideoFrames) -> None:
+        """Write the results of the frames in order, once they are there."""
+        while works := await self._next_answered():
+            if self._trackers is not None:
+                await self._track(self._trackers, works)
+            responses = [await self._response(work) for work in works if work.frame.index > self._resume_after]
+            self._pipeline.batcher.measurements.video_frames += len(responses)
+            for message in self._messages(responses):
+                await self._context.write(message)
+            for work in works:
+                frames.finish(is_typical=None not in work.answers.values())
             self._count_drops(frames)
+
+    async def _next_answered(self) -> list[_FrameWork]:
+        """Wait for the oldest frame's results, and return it with all answered ones after it. Empty at the end."""
+        while not self._started:
+            self._has_started.clear()
+            await self._has_started.wait()
+        works: list[_FrameWork] = []
+        while self._started and (work := self._started[0]) is not None and (work.is_answered or not works):
+            for place, answer in work.answers.items():
+                work.results[place] = await self._tasks[place].result(work.frame.index, answer, self._pipeline)
+            works.append(work)
+            self._started.popleft()
+        return works
+
+    async def _track(self, trackers: Hosted[Trackers], works: Sequence[_FrameWork]) -> None:
+        """Add tracks and counts to the results of some frames."""
+        frames = []
+        for work in works:
+            results = {at: result.SerializeToString() for at, result in work.results.items() if at in self._tracks}
+            frames.append(FrameToTrack(work.frame.pts, _arrival(work.frame), results))
+        for work, tracked in zip(works, await trackers.call(Trackers.follow, frames), strict=True):
+            work.results |= {place: vision_pb2.Result.FromString(data) for place, data in tracked.results.items()}
+            work.checkpoint, work.alive = tracked.checkpoint, tracked.alive
+
+    def _messages(self, responses: Sequence[vision_pb2.FrameResults]) -> Iterable[vision_pb2.AnalyzeVideoResponse]:
+        if self._takes_batches:
+            return pack(vision_pb2.AnalyzeVideoResponse, responses)
+        return (message for response in responses for message in cut(vision_pb2.AnalyzeVideoResponse, response))
 
     def _count_drops(self, frames: VideoFrames) -> None:
         """Count the frames that were dropped since the last time."""
         self._pipeline.batcher.measurements.dropped_frames += frames.dropped_count - self._counted_drops
         self._counted_drops = frames.dropped_count
 
-    async def _preview(self, work: _FrameWork, results: Sequence[vision_pb2.Result]) -> bytes:
+    async def _preview(self, work: _FrameWork) -> bytes:
         """Return the annotated frame as a JPEG if one is due, otherwise no bytes."""
-        shown = self._tasks[self._preview_place]
-        if not self._preview_interval or time.monotonic() < self._next_preview or shown not in work.states:
+        place = self._preview_place
+        if not self._preview_interval or time.monotonic() < self._next_preview or place not in work.results:
             return b""
         self._next_preview = time.monotonic() + self._preview_interval
-        arguments = work.frame.image, results[work.states.index(shown)], self._options[self._preview_place]
-        return await asyncio.to_thread(preview, *arguments)
+        return await asyncio.to_thread(preview, work.frame.image, work.results[place], self._options[place])
 
-    def _checkpoint(self, frame: TakenFrame) -> vision_pb2.Checkpoint | None:
-        """Return what a later call needs to continue after a frame. None if no task tracks."""
-        trackers = [state.tracker for state in self._tasks]
-        if not any(trackers):
-            return None
-        checkpoint = vision_pb2.Checkpoint(
-            next_track_id=max(tracker.next_id for tracker in trackers if tracker),
-            counts=[tracker.totals() if tracker else vision_pb2.Counts() for tracker in trackers],
-            tracking=[each.save(frame.pts + self._time_shift) if each else TrackingState() for each in trackers],
-        )
-        checkpoint.time.FromNanoseconds(int(_arrival(frame) * 1e9))
-        return checkpoint
-
-    async def _write_frame(self, work: _FrameWork, results: Sequence[vision_pb2.Result], picture: bytes) -> None:
-        frame = work.frame
+    async def _response(self, work: _FrameWork) -> vision_pb2.FrameResults:
+        frame, results = work.frame, list(work.results.values())
         response = vision_pb2.FrameResults(
             frame_index=frame.index,
             results=results,
             ticks=frame.ticks,
             key_frame=frame.is_key,
-            checkpoint=None if self._max_delay is None else self._checkpoint(frame),
-            preview=picture,
+            checkpoint=vision_pb2.Checkpoint.FromString(work.checkpoint) if work.checkpoint else None,
+            preview=await self._preview(work),
         )
         response.pts.FromNanoseconds(int(frame.pts * 1e9))
         if self._snapshots is not None:
-            trackers = [state.tracker for state in work.states]
+            for place, alive in work.alive.items():
+                self._tracks[place].alive = alive
+            trackers = list(map(self._tracks.get, work.results))
             response.snapshots.extend(await self._snapshots.take(frame.image, frame.pts, results, trackers))
         if self._max_delay is not None:
             latency = int((time.monotonic() - frame.arrived) * 1e9)
@@ -365,9 +410,7 @@ class VideoCall:
             response.reconnection_count = frame.reconnection_count
             response.usage.item_counts.update(self._item_counts)
             response.usage.decoder_seconds = frame.decoder_seconds / self._config.resolved_threads()
-        self._pipeline.batcher.measurements.video_frames += 1
-        for message in cut(vision_pb2.AnalyzeVideoResponse, response):
-            await self._context.write(message)
+        return response
 
 
 def _arrival(frame: TakenFrame) -> float:

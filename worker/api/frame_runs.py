@@ -1,4 +1,4 @@
-"""Passes the frames of a segment to the pipeline in runs."""
+"""Passes the frames of a video to the pipeline in runs."""
 
 from __future__ import annotations
 
@@ -30,9 +30,17 @@ class _FrameWork(AwaitedWork):
         self.item_id = item_id
         self.task: asyncio.Task[vision_pb2.Result] | None = None
 
+    def end_with(self, task: asyncio.Task[vision_pb2.Result]) -> None:
+        if task.cancelled():
+            self.answered.cancel()
+        elif (error := task.exception()) is None:
+            self.end(task.result())
+        elif not self.answered.done():
+            self.answered.set_exception(error)
+
 
 class FrameRuns:
-    """Gathers the items of one task into runs, and returns their results in order. `close` it in the end.
+    """Gathers the items of one task into runs. `close` it in the end.
 
     With `flows_apart`, the result of a large flow may lack its data. `files` then has its file, by the item's id.
     """
@@ -47,35 +55,34 @@ class FrameRuns:
         encode_batch = None if task.has_png_masks else self._encode_batch
         self._spec = Spec(task.model, task.options, task.precision, task.bulk, deadline, encode_batch=encode_batch)
         self._run: list[tuple[_FrameWork, Item]] = []
-        self._posted: deque[_FrameWork] = deque()
+        self._works: deque[_FrameWork] = deque()
 
-    def add(self, item_id: str, item: Item) -> None:
-        """Add an item to the next run."""
-        self._run.append((_FrameWork(self._encode, self._spec, item_id), item))
-
-    def post(self) -> None:
-        """Start the run. An asyncio task takes each item if it has tiles or crops, or if the model must be loaded."""
-        run, self._run = self._run, []
-        self._posted.extend(work for work, _ in run)
-        if run and (self._task.subimages is not None or not self._pipeline.post(run)):
-            for work, item in run:
-                work.task = asyncio.create_task(self._task.run(self._pipeline, work.item_id, item, self._spec.deadline))
-
-    async def next(self) -> vision_pb2.Result:
-        """Return the result of the oldest item, starting its run if necessary."""
-        if not self._posted:
-            self.post()
-        work = self._posted[0]
-        result: vision_pb2.Result = await (work.task or work.answered)
-        self._posted.popleft()
-        return result
+    def add(self, item_id: str, item: Item) -> asyncio.Future[vision_pb2.Result]:
+        """Add an item to the run that starts when the caller next waits for anything, and return its result."""
+        if not self._run:
+            asyncio.get_running_loop().call_soon(self._post)
+        self._run.append((work := _FrameWork(self._encode, self._spec, item_id), item))
+        self._works.append(work)
+        return work.answered
 
     def close(self) -> None:
-        """Drop all items that have not begun to run."""
+        """Drop all items that have not begun to run, and cancel the results that are missing."""
         self._run.clear()
-        while self._posted:
-            work = self._posted.pop()
+        while self._works:
+            work = self._works.pop()
             (work.task or work).cancel()
+            work.answered.cancel()
+
+    def _post(self) -> None:
+        """Start the run. An asyncio task takes each item if it has tiles or crops, or if the model must be loaded."""
+        run, self._run = self._run, []
+        while self._works and self._works[0].answered.done() and not self._works[0].answered.cancelled():
+            self._works.popleft()
+        if not run or (self._task.subimages is None and self._pipeline.post(run)):
+            return
+        for work, item in run:
+            work.task = asyncio.create_task(self._task.run(self._pipeline, work.item_id, item, self._spec.deadline))
+            work.task.add_done_callback(work.end_with)
 
     def _encode(
         self, item_id: str, arrived: float, outcome: Outcome | ZoofleetError, precision: Precision

@@ -7,7 +7,7 @@ import functools
 import os
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeAlias
 
 from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
@@ -16,17 +16,19 @@ from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLarg
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.frame_journal import FrameJournal, FrameJournals
 from zoofleet.worker.api.frame_runs import FrameRuns
-from zoofleet.worker.api.video_task import TaskState, keeps_yuv_for, min_side_for, task_state
+from zoofleet.worker.api.video_task import TaskState, framing_for, task_state
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.ffmpeg.decode_file import decode_segment
 from zoofleet.worker.runtime.cache.model_cache import Residency
-from zoofleet.worker.video.frames import STARTED_FRAMES, DecodedFrames, TakenFrame, lookahead
+from zoofleet.worker.video.frames import STARTED_FRAMES, DecodedFrames, TakenFrame
 
 __all__ = ["Segments", "SendFile"]
 
 SendFile: TypeAlias = Callable[[vision_pb2.Result, bytes], Awaitable[None]]
+
+_Answer: TypeAlias = asyncio.Future[vision_pb2.Result]
 
 _MIN_AT_ONCE: Final = 2
 """A worker analyzes one segment per thread, and at least this many, so that the device has work while one starts."""
@@ -49,7 +51,9 @@ class Segments:
         self._config = config
         self._pipeline = pipeline
         self._residency = residency
-        self.at_once = max(config.resolved_threads(), _MIN_AT_ONCE)
+        # A GPU's worker may compute on few threads, and still have many cores for decoding.
+        decoders = config.resolved_decode_threads() if config.on_cuda else 0
+        self.at_once = max(config.resolved_threads(), decoders, _MIN_AT_ONCE)
         self._turns = asyncio.Semaphore(self.at_once)
         self._journals = FrameJournals(os.environ.get("ZOOFLEET_FRAME_JOURNALS", ""))  # from a temporary cluster
 
@@ -86,24 +90,17 @@ class Segments:
         decode = functools.partial(
             decode_segment, options=options.SerializeToString(), max_pixels=self._config.resolved_frame_pixels()
         )
-        min_side = await min_side_for([task], self._residency)
-        keeps_yuv = await keeps_yuv_for([task], self._residency)
         state = task_state(task, options)
+        framing = await framing_for([state], self._residency)
         results, missing_count = vision_pb2.SegmentResults(), 0
         if taken.frames:
             async with self._turns:
                 data = segment.SerializeToString()
                 journal = self._journals.open(task.message, item_id, data)
-                frames = DecodedFrames(
-                    decode,
-                    self._config,
-                    data,
-                    bulk=task.bulk,
-                    min_side=min_side,
-                    keeps_yuv=keeps_yuv,
-                )
+                limit = self._frame_limit(state)
+                frames = DecodedFrames(decode, self._config, data, bulk=task.bulk, framing=framing, frame_limit=limit)
                 try:
-                    state.skipped = -taken.earlier_count % state.stride  # clips begin where they do in the whole video
+                    state.position = -(-taken.earlier_count % state.stride)  # clips begin as in the whole video
                     with self._pipeline.batcher.beside_decoder():
                         results = await self._analyze(
                             state, frames, segment.first_frame + segment.context_count, deadline, journal, send_file
@@ -141,47 +138,44 @@ class Segments:
     ) -> vision_pb2.SegmentResults:
         """Return the results of the frames from `first_index` on."""
         results = vision_pb2.SegmentResults()
-        size = gathered = 0
-        limit = self._frame_limit(state)
+        size = 0
         is_apart = send_file is not None and journal.path is None  # a journal needs whole results
         runs = FrameRuns(self._pipeline, state.task, deadline, flows_apart=is_apart)
-        running: deque[tuple[TakenFrame, bool, bool]] = deque()
+        # Each item's frame with its number from 1, whether it needs the model, and the answer unless that is saved.
+        running: deque[tuple[int, vision_pb2.FrameResults, bool, _Answer | None]] = deque()
 
-        def result_of(index: int) -> Awaitable[vision_pb2.Result]:
-            return journal.saved(index) if index in journal else journal.saving(index, runs.next())
+        async def start(run: Sequence[TakenFrame]) -> None:
+            for frame, item in zip(run, await state.add(run, self._pipeline, self._residency), strict=True):
+                frame.drop_pixels()
+                if frame.index < first_index:
+                    continue
+                written = results.frames.add(frame_index=frame.index, ticks=frame.ticks, key_frame=frame.is_key)
+                written.pts.FromNanoseconds(int(frame.pts * 1e9))
+                if item is not None:
+                    needs_model = state.needs_model(frame, 0)
+                    answer = runs.add(str(frame.index), item) if needs_model and frame.index not in journal else None
+                    running.append((len(results.frames), written, needs_model, answer))
 
         async def write_first() -> None:
             nonlocal size
-            frame, has_result, needs_model = running.popleft()
-            written = results.frames.add(frame_index=frame.index, ticks=frame.ticks, key_frame=frame.is_key)
-            written.pts.FromNanoseconds(int(frame.pts * 1e9))
-            if has_result:
-                computed = result_of(frame.index) if needs_model else None
-                result = await state.result(frame, computed, self._pipeline)
-                if send_file is not None:
-                    await send_file(result, runs.files.pop(result.item_id, b""))
-                if size + (own := result.ByteSize()) > SEGMENT_RESULT_BYTES:
-                    result, own = state.task.failed(result.item_id, _too_large(own, size)), 0
-                written.results.append(result)
-                size += own
+            _, written, needs_model, answer = running.popleft()
+            index, computed = written.frame_index, None
+            if needs_model:
+                computed = journal.saved(index) if answer is None else journal.saving(index, answer)
+            result = await state.result(index, computed, self._pipeline)
+            if send_file is not None:
+                await send_file(result, runs.files.pop(result.item_id, b""))
+            if size + (own := result.ByteSize()) > SEGMENT_RESULT_BYTES:
+                result, own = state.task.failed(result.item_id, _too_large(own, size)), 0
+            written.results.append(result)
+            size += own
 
         try:
-            while (frame := await self._next(frames, results)) is not None:
-                item = await state.add(frame.image, self._pipeline, self._residency)
-                if frame.index < first_index:
-                    continue
-                needs_model = False
-                if item is not None and (needs_model := state.needs_model(frame, 0)) and frame.index not in journal:
-                    runs.add(str(frame.index), item)
-                running.append((frame, item is not None, needs_model))
-                gathered += 1
-                ahead = lookahead(frame.image, limit)
-                if gathered >= ahead // 2 or not state.task.bulk:  # one run is decoded while the other computes
-                    runs.post()
-                    gathered = 0
-                while len(running) >= ahead:
+            while (run := await self._next(frames, results)) is not None:
+                await start(run)
+                due = len(results.frames) - frames.max_unfinished(run[-1].size)
+                while running and (running[0][0] <= due or _is_ready(running[0][-1])):
                     await write_first()
-            runs.post()
             while running:
                 await write_first()
         finally:
@@ -190,14 +184,13 @@ class Segments:
 
     def _frame_limit(self, state: TaskState) -> int:
         """Return the maximum frames of a segment in flight. All segments share the items of one stream of images."""
-        # With motion gating, the frames in flight would repeat a transient error.
-        if state.task.has_large_results or state.options.motion_gating:
+        if state.needs_few_frames:
             return STARTED_FRAMES
         return max(self._config.resolved_stream_items() // self.at_once, STARTED_FRAMES)
 
     @staticmethod
-    async def _next(frames: DecodedFrames, results: vision_pb2.SegmentResults) -> TakenFrame | None:
-        """Return the next frame, None after the last one; what keeps others from coming is noted in the results."""
+    async def _next(frames: DecodedFrames, results: vision_pb2.SegmentResults) -> list[TakenFrame] | None:
+        """Return the next run, None after the last one; what keeps others from coming is noted in the results."""
         try:
             return await frames.next()
         except InvalidMediaError as error:
@@ -205,6 +198,10 @@ class Segments:
                 raise
             results.error.CopyFrom(to_status(error))
             return None
+
+
+def _is_ready(answer: _Answer | None) -> bool:
+    return answer is None or answer.done()
 
 
 def _too_large(size: int, earlier: int) -> ItemTooLargeError:

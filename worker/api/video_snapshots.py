@@ -6,11 +6,10 @@ import asyncio
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from PIL import Image
 
-from zoofleet._tracking.tracking import TrackedTask
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.video_preview import as_jpeg, shrunk
 
@@ -19,6 +18,18 @@ __all__ = ["Snapshots"]
 _PATH_POINTS: Final = 12
 _PATH_STEP: Final = 0.2
 """A path gains a point when its object has moved by this fraction of its box's shorter side."""
+
+
+class Tracks(Protocol):
+    """The tracks of one task, after the frame that is taken."""
+
+    @property
+    def options(self) -> vision_pb2.VideoTaskOptions:
+        """Has the lines and zones."""
+
+    @property
+    def alive(self) -> set[int]:
+        """The ids of the tracks that have not ended."""
 
 
 @dataclass(eq=False, slots=True)
@@ -51,14 +62,14 @@ class Snapshots:
     """
 
     def __init__(self) -> None:
-        self._tracks: dict[TrackedTask, dict[int, _Sighting]] = {}
+        self._tracks: dict[Tracks, dict[int, _Sighting]] = {}
 
     async def take(
         self,
         image: Image.Image,
         pts: float,
         results: Sequence[vision_pb2.Result],
-        trackers: Sequence[TrackedTask | None],
+        trackers: Sequence[Tracks | None],
     ) -> list[vision_pb2.Snapshot]:
         """Take the next frame, and return a snapshot for each frame that shows some of its events.
 

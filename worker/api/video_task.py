@@ -5,30 +5,28 @@ from __future__ import annotations
 import asyncio
 import copy
 import dataclasses
-import functools
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 from typing import Any
-
-from PIL import Image
 
 from zoofleet._tracking.ignored import remove_ignored
 from zoofleet._tracking.tracker import LOW_SCORE
-from zoofleet._tracking.tracking import TrackedTask
 from zoofleet._values.tasks import Precision
 from zoofleet._wire import kinds
 from zoofleet.errors import InvalidMediaError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.vision_task import VisionTask
-from zoofleet.worker.engine.items import DecodedItem, Item, PreparedItem
+from zoofleet.worker.engine.items import DecodedItem, FrameItem, Item, PreparedItem
 from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.ffmpeg.decode_file import Framing
 from zoofleet.worker.ffmpeg.motion import Settling
 from zoofleet.worker.runtime.cache.model_cache import Residency
-from zoofleet.worker.runtime.runners.runner import FrameWindow
+from zoofleet.worker.runtime.runners.runner import FrameWindow, Prepared, Runner
 from zoofleet.worker.runtime.runners.task_runners import runner_type
 from zoofleet.worker.video.frames import TakenFrame
 
-__all__ = ["TaskState", "keeps_yuv_for", "min_side_for", "task_state"]
+__all__ = ["TaskState", "framing_for", "task_state"]
 
 
 @dataclass(eq=False)
@@ -40,44 +38,68 @@ class TaskState:
         options: what it does in the video.
         window: how frames make items of the task's kind.
         stride: frames from the start of one item to that of the next.
-        tracker: follows what the task detects; None where nothing is followed.
-        kept: the frames of the item that has begun: images, or what was prepared of them if `window.prepares_each`.
-        skipped: frames that are still to be left out before the next item begins.
+        track_threshold: the least score of an object that need not belong to a track. None without tracking.
+        shares_inputs: whether another task may need the same input of a frame.
+        position: the number of the next frame, counted from the start of the first item.
     """
 
     task: VisionTask
     options: vision_pb2.VideoTaskOptions
     window: FrameWindow
     stride: int
-    tracker: TrackedTask | None
-    kept: list[Any] = field(default_factory=list)
-    skipped: int = 0
+    track_threshold: float | None
+    shares_inputs: bool = False
+    position: int = 0
+    _kept: list[Any] = field(default_factory=list)
+    """The frames of the item that has begun: images, or what was prepared of them if `window.prepares_each`."""
     _settling: Settling = field(default_factory=Settling)
     _last: vision_pb2.Result = field(default_factory=vision_pb2.Result)
 
-    async def add(self, image: Image.Image, pipeline: Pipeline, residency: Residency) -> Item | None:
-        """Take the next frame, and return the item that it completes, None where more frames must come.
+    @property
+    def needs_few_frames(self) -> bool:
+        """Whether few frames should be in flight: results are large, or gated frames would repeat a transient error."""
+        return self.task.has_large_results or self.options.motion_gating
+
+    @property
+    def needs_images(self) -> bool:
+        """Whether its items hold frames as images, and not as rows of their stack."""
+        is_single = self.window.size == self.stride == 1 and not self.shares_inputs and self.task.subimages is None
+        return not (is_single or self.window.prepares_each)
+
+    async def add(self, frames: Sequence[TakenFrame], pipeline: Pipeline, residency: Residency) -> list[Item | None]:
+        """Take the next frames, and return the item that each completes, or None.
 
         Args:
-            image: the upright frame.
-            pipeline: has the threads that preprocess it.
+            frames: in order.
+            pipeline: has the threads that preprocess them.
             residency: has the task's model.
         """
-        if self.skipped:
-            self.skipped -= 1
-            return None
-        if self.window.prepares_each:
+        size, is_clip = self.window.size, self.window.prepares_each
+        if not (is_clip or self.needs_images):
+            return [FrameItem(frame.stack, frame.row) for frame in frames]
+        positions = range(self.position, self.position + len(frames))
+        self.position = positions.stop
+        used = {at: frame for at, frame in zip(positions, frames, strict=True) if at >= 0 and at % self.stride < size}
+        made: Sequence[Any]
+        if is_clip and used:
             async with residency.use(self.task.model) as runner:
-                prepare = functools.partial(runner.prepare, (image,), self.task.options)
-                self.kept.append(await asyncio.get_running_loop().run_in_executor(pipeline.decoders, prepare))
+                loop = asyncio.get_running_loop()
+                made = await loop.run_in_executor(pipeline.decoders, self._prepared, runner, list(used.values()))
         else:
-            self.kept.append(image)
-        if len(self.kept) < self.window.size:
-            return None
-        frames = tuple(self.kept)
-        del self.kept[: self.stride]
-        self.skipped = max(self.stride - self.window.size, 0)
-        return PreparedItem(frames) if self.window.prepares_each else DecodedItem(frames)
+            made = [frame.image for frame in used.values()]
+        items: dict[int, Item] = {}
+        for at, part in zip(used, made, strict=True):
+            self._kept.append(part)
+            if len(self._kept) == size:
+                items[at] = PreparedItem(tuple(self._kept)) if is_clip else DecodedItem(tuple(self._kept))
+                del self._kept[: self.stride]
+        return list(map(items.get, positions))
+
+    def _prepared(self, runner: Runner[Any], frames: Sequence[TakenFrame]) -> list[Prepared]:
+        parts: list[Prepared] = []
+        for stack, run in groupby(frames, lambda frame: frame.stack):
+            parts += runner.prepare_frames(stack, [frame.row for frame in run], self.task.options)
+        return parts
 
     def check_length(self, count: int) -> None:
         """Raise InvalidMediaError if the `count` frames that the task took of a whole video gave no result."""
@@ -97,12 +119,12 @@ class TaskState:
         )
 
     async def result(
-        self, frame: TakenFrame, work: Awaitable[vision_pb2.Result] | None, pipeline: Pipeline
+        self, index: int, work: Awaitable[vision_pb2.Result] | None, pipeline: Pipeline
     ) -> vision_pb2.Result:
         """Return the next frame's result without ignored objects. Without `work`, repeat the model's last result."""
         if work is None:
             result = copy.deepcopy(self._last)
-            result.item_id = str(frame.index)
+            result.item_id = str(index)
             result.duration.Clear()
             if result.HasField("detections"):
                 result.detections.reused = True
@@ -118,7 +140,13 @@ class TaskState:
         return result
 
 
-async def min_side_for(tasks: Sequence[VisionTask], residency: Residency) -> int | None:
+async def framing_for(states: Sequence[TaskState], residency: Residency) -> Framing:
+    """Return the cheapest form of frames that serves all tasks."""
+    tasks, may_lend = [state.task for state in states], not any(state.needs_images for state in states)
+    return Framing(await _min_side_for(tasks, residency), await _keeps_yuv_for(tasks, residency), may_lend)
+
+
+async def _min_side_for(tasks: Sequence[VisionTask], residency: Residency) -> int | None:
     """Return the shorter side down to which frames may be scaled for all tasks. None if any needs full size."""
     largest = 0
     for task in tasks:
@@ -131,7 +159,7 @@ async def min_side_for(tasks: Sequence[VisionTask], residency: Residency) -> int
     return largest
 
 
-async def keeps_yuv_for(tasks: Sequence[VisionTask], residency: Residency) -> bool:
+async def _keeps_yuv_for(tasks: Sequence[VisionTask], residency: Residency) -> bool:
     """Return whether all tasks make their input straight from YUV."""
     for task in tasks:
         async with residency.use(task.model) as runner:
@@ -140,19 +168,18 @@ async def keeps_yuv_for(tasks: Sequence[VisionTask], residency: Residency) -> bo
     return True
 
 
-def task_state(task: VisionTask, options: vision_pb2.VideoTaskOptions, next_id: int = 1) -> TaskState:
-    """Return a task at the start of a video, whose first track gets `next_id`.
+def task_state(task: VisionTask, options: vision_pb2.VideoTaskOptions) -> TaskState:
+    """Return a task at the start of a video.
 
     Raises:
         InvalidArgumentError: an option does not fit the task, or a number is out of range.
     """
     window = runner_type(task.model).window(task.options)
     kinds.check_video(options, task.model, task.kind)
-    tracker = None
+    threshold = None
     if options.track:
         threshold = task.options.score_threshold
-        tracker = TrackedTask(threshold, options, next_id)
         low = dataclasses.replace(task.options, score_threshold=min(threshold, LOW_SCORE))
         task = dataclasses.replace(task, options=low)
     stride = options.clip_stride or window.size - window.overlap
-    return TaskState(task, options, window, stride, tracker)
+    return TaskState(task, options, window, stride, threshold)

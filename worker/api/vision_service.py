@@ -192,6 +192,7 @@ class VisionService:
                     first.header,
                     context,
                     _tenant(context),
+                    takes_batches=first.accepts_batches,
                 )
                 await call.run(requests, self._draining)
 

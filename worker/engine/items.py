@@ -15,8 +15,9 @@ from PIL import Image
 from zoofleet._media.image.array_image import ArrayImage
 from zoofleet._values.tasks import Precision
 from zoofleet.worker.runtime.runners.runner import Prepared, Runner
+from zoofleet.worker.video.frame_stack import FrameStack
 
-__all__ = ["DecodedItem", "EncodedItem", "InputItem", "Item", "PixelsItem", "PreparedItem"]
+__all__ = ["DecodedItem", "EncodedItem", "FrameItem", "InputItem", "Item", "PixelsItem", "PreparedItem"]
 
 
 class Item(ABC):
@@ -67,6 +68,23 @@ class DecodedItem(Item):
     def prepare(self, runner: Runner[Any], options: Any, precision: Precision) -> Prepared:
         """Preprocess the images."""
         return runner.prepare(self.images, options)
+
+
+@dataclass(frozen=True, slots=True)
+class FrameItem(Item):
+    """One frame of a video. The frames of a stack are prepared together if they are posted together.
+
+    Attributes:
+        stack: has its pixels.
+        row: their position there.
+    """
+
+    stack: FrameStack
+    row: int
+
+    def prepare(self, runner: Runner[Any], options: Any, precision: Precision) -> Prepared:
+        """Preprocess the frame."""
+        return runner.prepare([self.stack.image(self.row)], options)
 
 
 @dataclass(frozen=True, slots=True)

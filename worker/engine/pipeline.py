@@ -54,7 +54,7 @@ _RESERVED_SHARE: Final = 8
 """One in so many slots, and at least one of several, is never taken by bulk items: interactive ones need not wait."""
 
 ITEM_COUNTS: Final[ContextVar[Counter[str] | None]] = ContextVar("item_counts", default=None)
-"""Where `Pipeline.run` counts the current call's items by model, tiles and crops included."""
+"""Where the pipeline counts the current call's items by model, tiles and crops included."""
 
 
 @dataclass(slots=True)
@@ -207,8 +207,6 @@ class Pipeline:
             use = await self._residency.acquire(spec.model)
         except ZoofleetError as error:
             return encode(error, spec.precision)
-        if (counts := ITEM_COUNTS.get()) is not None:
-            counts[str(spec.model)] += 1
         work = AwaitedWork(spec, encode)
         self._enter([(work, item)], use)
         try:
@@ -221,6 +219,8 @@ class Pipeline:
     def _enter(self, run: Sequence[tuple[Work, Item]], use: ModelUse) -> None:
         # The use is the works' from here on: the device may need the model longer than a caller waits for the answer.
         use.share(len(run))
+        if (counts := ITEM_COUNTS.get()) is not None:
+            counts[str(run[0][0].spec.model)] += len(run)
         now = time.monotonic()
         for work, _ in run:
             work.use, work.start = use, now

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import groupby, islice
 from typing import Final
 
 from zoofleet.errors import CancelledError, ZoofleetError
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.engine.items import EncodedItem, Item
+from zoofleet.worker.engine.items import EncodedItem, FrameItem, Item
 from zoofleet.worker.engine.preprocess_pool import Decoders, Part
 from zoofleet.worker.engine.work import Work
 from zoofleet.worker.runtime.images.jpeg_runs import JpegLayout
 from zoofleet.worker.runtime.runners.runner import Prepared
+from zoofleet.worker.video.frame_stack import FrameStack
 
 _log: Final = logging.getLogger(__name__)
 
@@ -22,10 +26,11 @@ _RUN_PIXELS: Final = 16_000_000
 """Maximum pixels that one thread takes at once, unless they are one image. That is about 0.15 s of decoding."""
 
 _Jpeg = tuple[Work, EncodedItem, JpegLayout]
+_Frame = tuple[Work, FrameItem]
 
 
 class Preparation:
-    """Decodes the ordinary JPEGs of a run together. Every other item gets a turn of its own, so it delays no others.
+    """Prepares the ordinary JPEGs or frames of a run together. Any other item gets its own turn, and delays no others.
 
     The memory of large inputs is reserved before they are decoded, or each thread could exceed the limit by one.
 
@@ -48,10 +53,44 @@ class Preparation:
         self._failed = failed
         # The runs of all threads, at three bytes per pixel, fit into the limit.
         self._run_pixels = min(_RUN_PIXELS, config.max_prepared_bytes // (3 * config.resolved_decode_threads()))
+        self._frame_bytes = config.max_prepared_bytes // 4  # by default, a whole run of full-size frames
 
     def post(self, run: Sequence[tuple[Work, Item]]) -> None:
         """Prepare items whose specs differ only in their deadlines."""
-        self._decoders.post(functools.partial(self._divide, run), bulk=run[0][0].spec.bulk)
+        frames = [(work, item) for work, item in run if isinstance(item, FrameItem)]
+        divide = functools.partial(self._divide, run)
+        if len(frames) == len(run):
+            divide = functools.partial(self._divide_frames, frames)
+        self._decoders.post(divide, bulk=run[0][0].spec.bulk)
+
+    def _divide_frames(self, frames: Sequence[_Frame]) -> None:
+        """Make a part of each stack's frames, or several if their inputs are too large."""
+        first, parts = frames[0][0], []
+        runner = first.use.runner
+        for stack, group in groupby(frames, lambda frame: frame[1].stack):
+            steps = None
+            with suppress(Exception):  # `_prepare_frames` meets it again
+                steps = runner.resizing(stack.size, stack.original_size)
+            nbytes = 3 * math.prod((steps.height, steps.width) if steps else stack.size)
+            while some := list(islice(group, max(self._frame_bytes // nbytes, 1))):
+                prepare = functools.partial(self._prepare_frames, stack, some)
+                parts.append(Part(prepare, runner.held_bytes(len(some) * nbytes)))
+        self._decoders.divide(parts, bulk=first.spec.bulk)
+
+    def _prepare_frames(self, stack: FrameStack, frames: Sequence[_Frame]) -> None:
+        began = time.monotonic()
+        spec, runner = frames[0][0].spec, frames[0][0].use.runner
+        made: Sequence[Prepared] = ()
+        try:
+            if not all(work.cancelled for work, _ in frames):
+                made = runner.prepare_frames(stack, [item.row for _, item in frames], spec.options)
+        except Exception as error:  # noqa: BLE001 - the frame at fault raises it again
+            _log_fallback(error)
+        if made:
+            ready = [(work, prepared) for (work, _), prepared in zip(frames, made, strict=True)]
+            self._ready(ready, (time.monotonic() - began) / len(ready))
+        else:
+            self._decoders.resume([self._part_of_one(*frame) for frame in frames], bulk=spec.bulk)
 
     def _divide(self, run: Sequence[tuple[Work, Item]]) -> None:
         """Take the first part of a run, and leave the others to any thread."""

@@ -1,18 +1,21 @@
 """What decodes videos, each in a process of its own (`forkserver.py`). Nothing here loads torch or gRPC.
 
 Frames go to the worker through memory that both share, and what is said of them as JSON: a process that a hostile video
-has taken over can make frames up, and no more.
+has taken over can make frames up, and no more. They go in runs, with one message for each.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import mmap
+import select
 import signal
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
+from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -35,6 +38,7 @@ from zoofleet.worker.ffmpeg.motion import MotionGates
 __all__ = [
     "PLACES",
     "Decoding",
+    "Framing",
     "Output",
     "Source",
     "Takers",
@@ -45,7 +49,36 @@ __all__ = [
 ]
 
 PLACES: Final = 2
-"""Frames that the shared memory has room for: one is written while the worker reads the other."""
+"""Runs of frames that the shared memory has room for: one is written while the worker reads the other."""
+
+_RUN_SECONDS: Final = 1.0
+"""Maximum time for which a frame waits for the rest of its run while others are decoded."""
+
+
+@dataclass(frozen=True, slots=True)
+class Framing:
+    """How a process sends frames.
+
+    Attributes:
+        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
+        keeps_yuv: whether to send large frames in YUV, because every model shrinks them itself.
+        may_lend: whether the worker may use frames in the shared memory, because it keeps no images of them.
+        run_frames: maximum frames of a run.
+        run_pixels: maximum pixels of a run's frames before scaling, unless it has only one.
+        starts_small: whether runs start with one frame and double, so that the first results come early.
+    """
+
+    min_side: int | None = None
+    keeps_yuv: bool = False
+    may_lend: bool = False
+    run_frames: int = 1
+    run_pixels: int = 0
+    starts_small: bool = False
+
+    def run_length(self, size: tuple[int, int]) -> int:
+        """Return the frames in a full run, given their (H, W). It is a power of two, as batch sizes are."""
+        count = max(min(self.run_pixels // math.prod(size), self.run_frames), 1)
+        return 1 << (count.bit_length() - 1)
 
 
 class Source:
@@ -53,9 +86,13 @@ class Source:
 
     Args:
         descriptor: the socket that they come from.
+        before_waiting: called when no further message has arrived yet.
     """
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int, before_waiting: Callable[[], None] = lambda: None) -> None:
+        self._before_waiting = before_waiting
+        self._arrivals = select.poll()
+        self._arrivals.register(descriptor, select.POLLIN)
         self._socket = socket.socket(fileno=descriptor)
         self._left = 0
         """Bytes of the present message that are still to come."""
@@ -70,6 +107,8 @@ class Source:
         if self._is_complete:
             return b""
         if not self._left:
+            if not self._arrivals.poll(0):
+                self._before_waiting()
             head = self._socket.recv(4, socket.MSG_WAITALL)
             self._left = int.from_bytes(head, "little")
             self._is_complete = len(head) == 4 and not self._left
@@ -89,30 +128,34 @@ class Output:
         connection: keeps the bounds of messages. The worker sends a byte on it for each place that is free again.
         memory: has `PLACES` places for pictures, of equal length.
         frame_seconds: CPU time after which the kernel ends this process unless it has come to the next frame.
-        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
-        keeps_yuv: whether to send large frames in YUV, because every model shrinks them itself.
+        framing: how to send frames.
 
     Attributes:
         decoded_count: number of frames decoded so far.
         gates: tells which frames need no pixels, because nothing has moved.
     """
 
-    def __init__(
-        self, connection: socket.socket, memory: mmap.mmap, frame_seconds: float, min_side: int | None, keeps_yuv: bool
-    ) -> None:
-        self._keeps_yuv = keeps_yuv
-        self._min_side = min_side
+    def __init__(self, connection: socket.socket, memory: mmap.mmap, frame_seconds: float, framing: Framing) -> None:
+        self._framing = framing
+        self._run_frames = 1 if framing.starts_small else framing.run_frames
+        self._run: list[dict[str, Any]] = []
+        self._run_deadline = math.inf
+        self._layout: dict[str, Any] = {}
+        """What the pixels of the run have in common."""
+        self._run_place = self._row_count = 0
         self._connection = connection
         self._memory = memory
-        self._free = [*range(PLACES)]
+        self._free: list[int] = [*range(PLACES)]
         self._frame_seconds = frame_seconds
         self.decoded_count = 0
         self.gates = MotionGates(())
         signal.setitimer(signal.ITIMER_PROF, frame_seconds)
 
     def go_on(self) -> None:
-        """Give this process its CPU time anew."""
+        """Give this process its CPU time anew, and send a run that has waited long enough."""
         signal.setitimer(signal.ITIMER_PROF, self._frame_seconds)
+        if time.monotonic() > self._run_deadline:
+            self.flush()
 
     def count(self) -> None:
         """Note that a frame was decoded."""
@@ -120,48 +163,65 @@ class Output:
         self.go_on()
 
     def tell(self, kind: str, **fields: Any) -> None:
-        """Send a message of a kind, with values that JSON has."""
+        """Send a message of a kind, with values that JSON has, after the frames before it."""
+        self.flush()
         self._connection.send(json.dumps([kind, self.decoded_count, fields]).encode())
 
+    def flush(self) -> None:
+        """Send the frames of the present run, if there are any."""
+        if self._run:
+            stack = self._layout | {"place": self._run_place, "count": self._row_count} if self._row_count else None
+            run, self._run, self._row_count, self._run_deadline = self._run, [], 0, math.inf
+            self.tell("frames", frames=run, stack=stack)
+
     def write(self, frame: Frame, takers: Sequence[int], **fields: Any) -> None:
-        """Send a frame, with what `TakenFrame` says of it. Waits for a free place."""
+        """Add a frame to the run, with what `TakenFrame` says of it. Waits for a free place."""
         scenes, needs_pixels = self.gates.check(frame, takers)
-        if needs_pixels and self._keeps_yuv and (colors := colors_of(frame)):
-            height, width = size = frame.size()
-            place, memory = self._place(3 * height * width // 2)
+        size, row = frame.size(), None
+        if needs_pixels and self._framing.keeps_yuv and (colors := colors_of(frame)):
+            row, memory = self._row(3 * math.prod(size) // 2, size=size, original_size=size, colors=colors)
             copy_planes(frame.source, memory)
-            fields |= {"place": place, "height": height, "width": width, "original_size": size, "yuv": colors}
         elif needs_pixels:
-            pixels = frame.pixels(self._min_side)
-            place, memory = self._place(pixels.size)
+            pixels = frame.pixels(self._framing.min_side)
+            row, memory = self._row(pixels.size, size=pixels.shape[:2], original_size=size, colors=None)
             np.copyto(memory.reshape(pixels.shape), pixels)
-            fields |= {"place": place, "height": len(pixels), "width": pixels.shape[1], "original_size": frame.size()}
-        self.tell(
-            "frame",
-            scenes=scenes,
-            index=frame.index,
-            pts=frame.pts,
-            ticks=frame.ticks,
-            is_key=frame.is_key,
-            takers=takers,
-            decoder_seconds=time.process_time(),
-            **fields,
-        )
+        if not self._run:
+            self._run_deadline = time.monotonic() + _RUN_SECONDS
+        fields.update(index=frame.index, pts=frame.pts, ticks=frame.ticks, is_key=frame.is_key)
+        fields.update(row=row, takers=takers, scenes=scenes, decoder_seconds=time.process_time())
+        self._run.append(fields)
+        if len(self._run) >= min(self._run_frames, self._framing.run_length(size)):
+            self._run_frames = min(2 * self._run_frames, self._framing.run_frames)
+            self.flush()
+
+    def _row(self, nbytes: int, **layout: Any) -> tuple[int, npt.NDArray[np.uint8]]:
+        """Return the number and the memory of the next frame's pixels. A frame of another layout begins a new run."""
+        if layout != self._layout:
+            self.flush()
+        if not self._row_count:
+            self._layout, self._run_place = layout, self._free_place()
+        row, self._row_count = self._row_count, self._row_count + 1
+        return row, self._bytes_of(self._run_place)[row * nbytes : (row + 1) * nbytes]
 
     def write_bytes(self, kind: str, data: bytes, **fields: Any) -> None:
         """Send a message of a kind with bytes, at most as many as `DecoderProcess` was told. Waits for a free place."""
-        place, memory = self._place(len(data))
-        memory[:] = np.frombuffer(data, np.uint8)
+        place = self._free_place()
+        self._bytes_of(place)[: len(data)] = np.frombuffer(data, np.uint8)
         self.tell(kind, place=place, size=len(data), **fields)
 
-    def _place(self, size: int) -> tuple[int, npt.NDArray[np.uint8]]:
-        """Wait for a free place, and return it with its first bytes."""
-        if not self._free:
-            self._free += self._connection.recv(1)
-            if not self._free:
-                raise BrokenPipeError("the frame reader has disconnected")
-        place = self._free.pop()
-        return place, np.frombuffer(self._memory, np.uint8, size, place * (len(self._memory) // PLACES))
+    def _free_place(self) -> int:
+        """Wait for a free place, and return the one that was freed last, whose pages are already allocated."""
+        with suppress(BlockingIOError):
+            while True:
+                freed = self._connection.recv(1, socket.MSG_DONTWAIT if self._free else 0)
+                if not freed:
+                    raise BrokenPipeError("the frame reader has disconnected")
+                self._free += freed
+        return self._free.pop()
+
+    def _bytes_of(self, place: int) -> npt.NDArray[np.uint8]:
+        size = len(self._memory) // PLACES
+        return np.frombuffer(self._memory, np.uint8, size, place * size)
 
     def frames(self, reader: VideoReader) -> Iterator[Frame]:
         """Say what the container does, then yield all frames, and count them and those that the reader leaves out."""
@@ -206,25 +266,19 @@ Decoding: TypeAlias = Callable[[int, Output], dict[str, Any]]
 
 
 def run(
-    decoding: Decoding,
-    frame_seconds: float,
-    min_side: int | None,
-    keeps_yuv: bool,
-    connection: socket.socket,
-    files: list[int],
+    decoding: Decoding, frame_seconds: float, framing: Framing, connection: socket.socket, files: list[int]
 ) -> None:
     """Decode a video, and say how it ended.
 
     Args:
         decoding: how to decode it.
         frame_seconds: CPU time that it may take to come to the next frame.
-        min_side: see `Output`.
-        keeps_yuv: see `Output`.
+        framing: see `Output`.
         connection: the way to the worker.
         files: the video, and the shared memory.
     """
     source, shared = files
-    output = Output(connection, mmap.mmap(shared, 0), frame_seconds, min_side, keeps_yuv)
+    output = Output(connection, mmap.mmap(shared, 0), frame_seconds, framing)
     fields: dict[str, Any] = {}
     error: ZoofleetError | None = None
     try:
@@ -261,7 +315,7 @@ def decode_file(
         cuda_device: the device to decode on; None for the CPU, which is also taken, and told, where it does not work.
     """
     takers, output.gates = Takers(options), MotionGates(options)
-    video = ArrivingVideo(Source(source).read, max_bytes, size=size)
+    video = ArrivingVideo(Source(source, output.flush).read, max_bytes, size=size)
     with nullcontext() if cuda_device is None else cuda_decoder(cuda_device) as hardware, video.opened() as file:
         if hardware is None and cuda_device is not None:
             output.tell("no_hardware")

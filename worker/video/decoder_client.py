@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Generic, TypeVar
 
@@ -20,14 +21,12 @@ import numpy.typing as npt
 from PIL import Image
 
 from zoofleet import errors
-from zoofleet._media.image.array_image import ArrayImage
-from zoofleet._media.image.reduction import set_original_size
-from zoofleet._media.video.yuv import MATRICES, YuvImage
+from zoofleet._media.video.yuv import MATRICES
 from zoofleet._serving.faults import fault
 from zoofleet.errors import InternalError, InvalidMediaError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.worker.ffmpeg import decode_file, forkserver
-from zoofleet.worker.ffmpeg.decode_file import PLACES, Decoding
-from zoofleet.worker.video.frame_cache import share
+from zoofleet.worker.ffmpeg.decode_file import PLACES, Decoding, Framing
+from zoofleet.worker.video.frame_stack import FrameStack
 from zoofleet.worker.video.memory_files import fix_size, memory_file
 
 __all__ = ["DecoderProcess", "DecoderThread", "as_error", "frames_of_clip"]
@@ -45,8 +44,11 @@ _FRAME_SECONDS: Final = 60.0
 _CLIP_SECONDS: Final = 600.0
 """CPU time for the first frame of a clip, before which all are decoded."""
 
+_CLIP_RUN_PIXELS: Final = 2**22
+"""Maximum pixels of a run of a clip's frames. Each decoding thread may have a clip."""
+
 _AHEAD: Final = 2
-"""Most frames, or segments, that wait for the event loop beside those in the shared memory."""
+"""Most messages with bytes that wait for the event loop beside those in the shared memory."""
 
 _T = TypeVar("_T")
 
@@ -61,8 +63,7 @@ class DecoderProcess:
         bulk: whether it leaves the CPU to others.
         frame_seconds: CPU time that it may take to come to the next frame; None for a minute.
         max_bytes: number of bytes that it may send at once beside frames.
-        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
-        keeps_yuv: whether large frames stay in YUV until their pixels are needed.
+        framing: how it sends frames; None for one by one, in RGB and at full size.
     """
 
     def __init__(
@@ -74,13 +75,17 @@ class DecoderProcess:
         bulk: bool = False,
         frame_seconds: float | None = None,
         max_bytes: int = 0,
-        min_side: int | None = None,
-        keeps_yuv: bool = False,
+        framing: Framing | None = None,
     ) -> None:
+        framing = framing or Framing()
+        self._may_lend = framing.may_lend
         self._max_pixels = max_pixels
         self._connection, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._input: socket.socket | None = None
-        self._closing = threading.Lock()  # or one thread would shut down what another has just opened
+        # Or one thread would shut down what another has just opened. The garbage collector may free a place meanwhile.
+        self._closing = threading.RLock()
+        self._lent: set[int] = set()
+        """The places whose frames are in use."""
         self._is_sending = False
         self._is_broken_off = False
         if video is None:
@@ -93,10 +98,10 @@ class DecoderProcess:
         try:
             # Memory is taken for what is written to, not for this length, which nobody can change any more: to read
             # behind the end of a file would crash the worker.
-            place_bytes = -(-max(3 * max_pixels, max_bytes) // mmap.PAGESIZE) * mmap.PAGESIZE
+            place_bytes = -(-max(3 * max_pixels, 3 * framing.run_pixels, max_bytes) // mmap.PAGESIZE) * mmap.PAGESIZE
             fix_size(shared, PLACES * place_bytes)
-            self._memory = mmap.mmap(shared, 0, prot=mmap.PROT_READ)
-            decode = functools.partial(decode_file.run, work, frame_seconds or _FRAME_SECONDS, min_side, keeps_yuv)
+            self._memory: mmap.mmap | bytes = mmap.mmap(shared, 0, prot=mmap.PROT_READ)
+            decode = functools.partial(decode_file.run, work, frame_seconds or _FRAME_SECONDS, framing)
             most = _LEAST_BYTES + _BYTES_PER_PIXEL * max_pixels
             forkserver.fork(decode, theirs, [descriptor, shared], most, bulk=bulk)
         finally:
@@ -153,41 +158,53 @@ class DecoderProcess:
                 elif not has_ended:
                     raise _death(message["exit"])
         finally:
-            self._memory.close()
+            self._memory = b""  # it is unmapped with its last frame
             with self._closing:
                 self._connection.close()
         if not has_ended:
             raise UnavailableError("the video decoder exited unexpectedly")
 
-    def image(self, fields: dict[str, Any]) -> Image.Image:
-        """Take a frame's picture out of the fields of its message, so that those are left which `TakenFrame` has."""
-        width, height = fields.pop("width"), fields.pop("height")
-        full_height, full_width = map(int, fields.pop("original_size"))
-        if full_height < height or full_width < width or full_height * full_width > self._max_pixels:
+    def stack(self, fields: dict[str, Any]) -> FrameStack:
+        """Return the pixels of a run, given the `stack` of its message.
+
+        With `Framing.may_lend`, they stay in the shared memory until the last view of them is gone. They are copied all
+        the same if that would leave the process no place to write to, because the caller still holds earlier frames.
+        """
+        (height, width), (full_height, full_width) = map(int, fields["size"]), map(int, fields["original_size"])
+        count, colors, place = int(fields["count"]), fields["colors"], fields["place"]
+        is_valid = 0 < height <= full_height and 0 < width <= full_width <= self._max_pixels // full_height
+        if not is_valid or (colors and (colors[0] not in MATRICES or width % 2 or height % 4)):
             raise InternalError("the video decoder sent an invalid message")
-        matrix, is_full_range = fields.pop("yuv", (None, False))
-        if matrix is not None and (matrix not in MATRICES or width % 2 or height % 2):
-            raise InternalError("the video decoder sent an invalid message")
-        shape = (height, width, 3) if matrix is None else (3 * height // 2, width)
-        with self._written(fields.pop("place"), math.prod(shape) if width > 0 else 0) as written:
-            pixels = written.reshape(shape).copy()
-        image = ArrayImage(pixels) if matrix is None else YuvImage(pixels, matrix, bool(is_full_range))
-        return share(set_original_size(image, (full_height, full_width)))
+        shape = (count, 3 * height // 2, width) if colors else (count, height, width, 3)
+        pixels = self._written(place, math.prod(shape))
+        if self._may_lend and len(self._lent) < PLACES - 1:
+            self._lent.add(place)
+            weakref.finalize(pixels, self._free, place)
+        else:
+            pixels = pixels.copy()
+            self._free(place)
+        colors = (colors[0], bool(colors[1])) if colors else None
+        return FrameStack(pixels.reshape(shape), (height, width), (full_height, full_width), colors)
 
     def data(self, fields: dict[str, Any]) -> bytes:
         """Take the bytes that came with a message out of its fields."""
-        with self._written(fields.pop("place"), fields.pop("size")) as data:
-            return data.tobytes()
+        place = fields.pop("place")
+        data = self._written(place, fields.pop("size")).tobytes()
+        self._free(place)
+        return data
 
-    @contextlib.contextmanager
-    def _written(self, place: int, size: int) -> Iterator[npt.NDArray[np.uint8]]:
-        """Give the block the first bytes of a place, which is free again after it."""
+    def _written(self, place: int, size: int) -> npt.NDArray[np.uint8]:
+        """Return the first bytes of a place. Each view of the array keeps it alive."""
         place_bytes = len(self._memory) // PLACES
-        if not (0 <= place < PLACES and 0 < size <= place_bytes):
+        if not (0 <= place < PLACES and 0 < size <= place_bytes) or place in self._lent:
             raise InternalError("the video decoder sent an invalid message")
-        yield np.frombuffer(self._memory, np.uint8, size, place * place_bytes)
-        with contextlib.suppress(OSError):  # it has ended
-            self._connection.send(bytes([place]))
+        return np.frombuffer(self._memory, np.uint8, size, place * place_bytes)
+
+    def _free(self, place: int) -> None:
+        """Let the process write to a place again. Any thread may call it."""
+        self._lent.discard(place)
+        with self._closing, contextlib.suppress(OSError):  # it has ended
+            self._connection.send(bytes([place]), socket.MSG_DONTWAIT)
 
     def _receive(self) -> bytes:
         try:
@@ -201,17 +218,18 @@ class DecoderThread(Generic[_T]):
 
     Args:
         process: the process.
+        ahead: how many messages may wait for the event loop.
 
     Attributes:
         decoded_count: number of frames decoded so far, or left out because no task takes them.
     """
 
-    def __init__(self, process: DecoderProcess) -> None:
+    def __init__(self, process: DecoderProcess, ahead: int = _AHEAD) -> None:
         self.decoded_count = 0
         self._process = process
         self._loop = asyncio.get_running_loop()
         self._decoded: asyncio.Queue[_T | ZoofleetError | None] = asyncio.Queue()
-        self._places = threading.Semaphore(_AHEAD)
+        self._places = threading.Semaphore(ahead)
         self._is_closed = False
         self._error: ZoofleetError | None = None
         """Why the process has not had all of the video."""
@@ -283,11 +301,12 @@ def frames_of_clip(clip: bytes, num_frames: int, max_pixels: int, min_side: int 
         ItemTooLargeError: the frames have more than `max_pixels` pixels, or take too much memory.
     """
     work = functools.partial(decode_file.decode_clip, num_frames=num_frames, max_pixels=max_pixels)
-    process = DecoderProcess(work, max_pixels, clip, frame_seconds=_CLIP_SECONDS, min_side=min_side)
+    framing = Framing(min_side, run_frames=num_frames, run_pixels=_CLIP_RUN_PIXELS)
+    process = DecoderProcess(work, max_pixels, clip, frame_seconds=_CLIP_SECONDS, framing=framing)
     with contextlib.closing(process):
         for kind, _, fields in process.messages():
-            if kind == "frame":
-                yield process.image(fields)
+            if kind == "frames":
+                yield from map(process.stack(fields["stack"]).image, range(len(fields["frames"])))
             elif (error := as_error(fields["error"])) is not None:
                 raise error
 

@@ -11,19 +11,21 @@ import logging
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from typing import Any, Final
+from weakref import WeakSet
 
 from PIL import Image
 
-from zoofleet._media.image.reduction import original_size
 from zoofleet._storage.storage import Storage
-from zoofleet.errors import InvalidArgumentError, ZoofleetError
+from zoofleet.errors import InternalError, InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.ffmpeg.decode_file import Decoding, decode_file
+from zoofleet.worker.ffmpeg.decode_file import Decoding, Framing, decode_file
 from zoofleet.worker.video.decoder_client import DecoderProcess, DecoderThread
+from zoofleet.worker.video.frame_cache import share
+from zoofleet.worker.video.frame_stack import FrameStack
 from zoofleet.worker.video.uri_reader import read_video
 
 __all__ = [
@@ -33,16 +35,17 @@ __all__ = [
     "TakenFrame",
     "VideoFrames",
     "hardware_decoding_failed",
-    "lookahead",
 ]
 
 _log: Final = logging.getLogger(__name__)
 
 STARTED_FRAMES: Final = 16
-"""Most frames that are worked on at once, which fill a default batch of classification."""
+"""Most frames of a video that are worked on at once by default, which fill a default batch of classification."""
 
-MAX_PIXELS: Final = 64_000_000
-"""Most pixels of those frames, 192 MB decoded; two frames there may always be."""
+MAX_PIXELS: Final = 2**26
+"""Most pixels of those frames, 201 MB decoded: 32 frames of 1080p. Two frames there may always be."""
+
+_MAX_RUN_FRAMES: Final = 64
 
 _HARDWARE_RETRY_SECONDS: Final = 600.0
 
@@ -79,13 +82,7 @@ def hardware_decoding_failed() -> bool:
     return _hardware.has_failed
 
 
-def lookahead(image: Image.Image, limit: int = STARTED_FRAMES) -> int:
-    """Return how many frames of an image's size may be worked on at once."""
-    height, width = original_size(image)  # label maps have this size
-    return min(max(MAX_PIXELS // (width * height), 2), limit)
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class TakenFrame:
     """A frame that at least one task takes.
 
@@ -94,7 +91,9 @@ class TakenFrame:
         pts: the presentation time in seconds from the start of the video.
         ticks: the presentation time as the container has it; None where it has none.
         is_key: whether the frame can be decoded without others.
-        image: the upright frame as an RGB image, which may be reduced. If nothing has moved, an earlier frame.
+        size: (H, W) of the upright frame, before it was reduced.
+        stack: has its pixels, or those of an earlier frame if nothing has moved. It is gone after `drop_pixels`.
+        row: their position there.
         takers: the positions of the tasks that take it.
         scenes: for each of them, a number that changes whenever something moves. 0 without motion gating.
         arrived: when a live source's frame arrived, on the clock `time.monotonic`; 0 for a file.
@@ -108,7 +107,9 @@ class TakenFrame:
     pts: float
     ticks: int | None
     is_key: bool
-    image: Image.Image
+    size: tuple[int, int]
+    stack: FrameStack
+    row: int
     takers: Sequence[int]
     scenes: Sequence[int]
     arrived: float = 0.0
@@ -116,18 +117,31 @@ class TakenFrame:
     dropped_count: int = 0
     reconnection_count: int = 0
     decoder_seconds: float = 0.0
+    _image: Image.Image | None = field(default=None, init=False)
+
+    @property
+    def image(self) -> Image.Image:
+        """The frame as an RGB image, which may be reduced. Tasks share what they make of it."""
+        if self._image is None:
+            self._image = share(self.stack.image(self.row))
+        return self._image
+
+    def drop_pixels(self) -> None:
+        """Let the decoder reuse the frame's memory as soon as the items that were made of it are prepared."""
+        self._image = None
+        del self.stack
 
 
-class DecodedFrames(DecoderThread[TakenFrame]):
-    """Takes the frames of a video from the process that decodes it. `close` it in the end.
+class DecodedFrames(DecoderThread[list[TakenFrame]]):
+    """Takes runs of a video's frames from the process that decodes it. `close` it in the end.
 
     Args:
         work: what the process does.
         config: the worker's settings, for its limits.
         data: all of the video; None where it arrives.
         bulk: whether the process leaves the CPU to others.
-        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
-        keeps_yuv: whether large frames stay in YUV until their pixels are needed.
+        framing: the form of the frames; None for copies in RGB at full size. `close` clears frames that may be lent.
+        frame_limit: maximum frames that are worked on at once. Large frames lower it.
 
     Attributes:
         frame_rate: the average number of frames a second, as the container says; 0 where it does not. It comes, as the
@@ -145,35 +159,77 @@ class DecodedFrames(DecoderThread[TakenFrame]):
         data: bytes | None = None,
         *,
         bulk: bool = False,
-        min_side: int | None = None,
-        keeps_yuv: bool = False,
+        framing: Framing | None = None,
+        frame_limit: int = STARTED_FRAMES,
     ) -> None:
         self.frame_rate = 0.0
         self.frame_count = 0
         self.time_base = Fraction(1)
         self.warning = ""
         self.missing_count = 0
-        self._images: dict[int, Image.Image] = {}
-        """The last image of each task with motion gating."""
-        super().__init__(
-            DecoderProcess(
-                work, config.resolved_frame_pixels(), data, bulk=bulk, min_side=min_side, keeps_yuv=keeps_yuv
-            )
-        )
+        self._frame_limit = frame_limit
+        self._stacks: WeakSet[FrameStack] = WeakSet()
+        self._gated: dict[int, tuple[FrameStack, int]] = {}
+        """The last pixels of each task with motion gating."""
+        self._framing = self._with_runs(framing or Framing(), bulk=bulk)
+        process = DecoderProcess(work, config.resolved_frame_pixels(), data, bulk=bulk, framing=self._framing)
+        super().__init__(process, ahead=0)
+
+    def _with_runs(self, framing: Framing, *, bulk: bool) -> Framing:
+        """Make a run half of the frames in flight, so that one is decoded while the other computes."""
+        frames = min(self._frame_limit // 2, _MAX_RUN_FRAMES)
+        return replace(framing, run_frames=frames, run_pixels=MAX_PIXELS // 2, starts_small=not bulk)
+
+    def max_unfinished(self, size: tuple[int, int]) -> int:
+        """Return how many frames of an (H, W) may still be worked on when the next run is taken."""
+        limit = min(max(MAX_PIXELS // (size[0] * size[1]), 2), self._frame_limit)
+        return limit - self._framing.run_length(size)
+
+    async def next(self) -> list[TakenFrame] | None:
+        """Return the next run, None after the last. Raises what `DecoderThread.next` does."""
+        self._places.release()
+        run = await self._decoded.get()
+        if isinstance(run, ZoofleetError):
+            raise run
+        return run
+
+    async def close(self) -> None:
+        """Stop decoding, and wait until the process and the thread have ended."""
+        await super().close()
+        # After an error, its traceback would keep the shared memory until the next garbage collection.
+        for stack in self._stacks:
+            stack.clear()
 
     def _hear(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "info":
             self.frame_rate, self.frame_count = fields["rate"], fields["count"]
             self.time_base = Fraction(*fields["base"])
             self.warning = fields["warning"]
-        elif kind == "frame":
-            image = self._process.image(fields) if "place" in fields else self._images[fields["takers"][0]]
-            self._images |= {
-                place: image for place, scene in zip(fields["takers"], fields["scenes"], strict=True) if scene
-            }
-            self._take(TakenFrame(image=image, **fields))
+        elif kind == "frames":
+            self._hear_run(fields)
         elif kind == "end":
             self.missing_count = fields.get("missing_count", 0)
+
+    def _hear_run(self, fields: dict[str, Any]) -> None:
+        self._places.acquire()  # by the time that the run is wanted, the last one has usually left the shared memory
+        if not self._is_closed:
+            self._post(self._decoded.put_nowait, self._run_of(fields))
+
+    def _run_of(self, fields: dict[str, Any]) -> list[TakenFrame]:
+        own = fields["stack"] and self._process.stack(fields["stack"])
+        if own and self._framing.may_lend:
+            self._stacks.add(own)
+        run = []
+        for each in fields["frames"]:
+            stack, row = own, each.pop("row")
+            if row is None:
+                stack, row = self._gated[each["takers"][0]]
+            elif row not in range(len(stack.pixels)):
+                raise InternalError("the video decoder sent an invalid message")
+            if any(scenes := each["scenes"]):
+                self._gated |= {at: (stack, row) for at, scene in zip(each["takers"], scenes, strict=True) if scene}
+            run.append(TakenFrame(size=stack.original_size, stack=stack, row=row, **each))
+        return run
 
 
 class VideoFrames(DecodedFrames):
@@ -183,8 +239,8 @@ class VideoFrames(DecodedFrames):
         config: the worker's settings, for its limits.
         options: what each task does in the video.
         decode: what the process does beside that.
-        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
-        keeps_yuv: whether large frames stay in YUV until their pixels are needed.
+        framing: see `DecodedFrames`.
+        frame_limit: see `DecodedFrames`.
         **arguments: what else `decode` is called with.
     """
 
@@ -194,8 +250,8 @@ class VideoFrames(DecodedFrames):
         options: Sequence[vision_pb2.VideoTaskOptions],
         decode: Callable[..., dict[str, Any]] = decode_file,
         *,
-        min_side: int | None = None,
-        keeps_yuv: bool = False,
+        framing: Framing | None = None,
+        frame_limit: int = STARTED_FRAMES,
         **arguments: Any,
     ) -> None:
         self._started_count = 0
@@ -208,7 +264,7 @@ class VideoFrames(DecodedFrames):
         work = functools.partial(
             decode, max_pixels=config.resolved_frame_pixels(), max_bytes=config.max_video_bytes, **arguments
         )
-        super().__init__(work, config, min_side=min_side, keeps_yuv=keeps_yuv)
+        super().__init__(work, config, framing=framing, frame_limit=frame_limit)
 
     async def close(self) -> None:
         """Stop decoding, and wait until the process and the thread have ended."""
@@ -257,17 +313,17 @@ class VideoFrames(DecodedFrames):
         else:
             self._process.break_off()
 
-    async def __aiter__(self) -> AsyncIterator[TakenFrame]:
-        """Yield the frames that tasks take, in order, each as soon as few enough others are worked on.
+    async def __aiter__(self) -> AsyncIterator[list[TakenFrame]]:
+        """Yield runs of the frames that tasks take, in order, each as soon as few enough others are worked on.
 
         Raises:
             InvalidMediaError: all frames have come that can be decoded, and the video is damaged, or is none.
             ZoofleetError: what `end` was given.
         """
-        while (frame := await self.next()) is not None:
-            self._started_count += 1
-            yield frame
-            while self._started_count >= lookahead(frame.image):
+        while (run := await self.next()) is not None:
+            self._started_count += len(run)
+            yield run
+            while self._started_count > self.max_unfinished(run[-1].size):
                 await self._wait()
 
     def finish(self, *, is_typical: bool = True) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import math
 import time
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from zoofleet._storage.calls import in_thread
@@ -17,6 +17,7 @@ from zoofleet._wire.backoff import backoff
 from zoofleet.errors import SourceUnavailableError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.ffmpeg.decode_file import Framing
 from zoofleet.worker.ffmpeg.decode_live import decode_live
 from zoofleet.worker.video.decoder_client import as_error
 from zoofleet.worker.video.frames import MAX_PIXELS, STARTED_FRAMES, TakenFrame, VideoFrames
@@ -48,8 +49,7 @@ class LiveFrames(VideoFrames):
         is_camera: whether the source is a camera, and not a client.
         reconnects: whether to connect again when an RTSP source is lost.
         fingerprint: the SHA-256 of an `rtsps` source's certificate; empty to verify it.
-        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
-        keeps_yuv: whether large frames stay in YUV until their pixels are needed.
+        framing: see `DecodedFrames`.
 
     Attributes:
         dropped_count: number of frames dropped so far that a task would have taken.
@@ -65,8 +65,7 @@ class LiveFrames(VideoFrames):
         is_camera: bool,
         reconnects: bool = True,
         fingerprint: str = "",
-        min_side: int | None = None,
-        keeps_yuv: bool = False,
+        framing: Framing | None = None,
     ) -> None:
         self._max_delay = max_delay
         self._reconnects = reconnects
@@ -87,8 +86,7 @@ class LiveFrames(VideoFrames):
             config,
             options,
             decode_live,
-            min_side=min_side,
-            keeps_yuv=keeps_yuv,
+            framing=framing,
             max_delay=max_delay,
             is_remote=is_remote,
             is_camera=is_camera,
@@ -145,25 +143,30 @@ class LiveFrames(VideoFrames):
         self._last_finish = now
         super().finish()
 
-    async def next(self) -> TakenFrame | None:
-        """Return the next frame whose results can still come in time, None after the last one."""
+    def _with_runs(self, framing: Framing, *, bulk: bool) -> Framing:
+        """Send each frame at once, and copy it, because it may wait in line or become a snapshot."""
+        return replace(framing, may_lend=False)
+
+    async def next(self) -> list[TakenFrame] | None:
+        """Return the next frame whose results can still come in time, as a run. None after the last one."""
         while True:
-            frame = await self._decoded.get()
+            run = await self._decoded.get()
             while self._starts and not self._paces:  # nobody knows yet how long the models take
                 await self._wait()
-            if not isinstance(frame, TakenFrame):
-                if frame is None:
+            if not isinstance(run, list):
+                if run is None:
                     return None
-                raise frame
+                raise run
+            (frame,) = run
             now = time.monotonic()
             pace = sum(self._paces) / len(self._paces) if self._paces else 0.0
             is_in_time = now + pace * (len(self._starts) + 1) <= frame.received + _AIM * self._max_delay
             if is_in_time or not (self._starts or self._decoded.qsize()):
                 self._starts.append(now)
                 dropped = frame.dropped_count + self._unwanted_count
-                frame = dataclasses.replace(frame, dropped_count=dropped - self._told_count)
+                frame.dropped_count = dropped - self._told_count
                 self._told_count = dropped
-                return frame
+                return run
             self._unwanted_count += 1
 
     def _hear(self, kind: str, fields: dict[str, Any]) -> None:
@@ -174,15 +177,16 @@ class LiveFrames(VideoFrames):
         else:
             super()._hear(kind, fields)
 
-    def _take(self, frame: TakenFrame) -> None:
-        self._post(self._wait_in_line, frame)
+    def _hear_run(self, fields: dict[str, Any]) -> None:
+        for frame in self._run_of(fields):
+            self._post(self._wait_in_line, frame)
 
     def _wait_in_line(self, frame: TakenFrame) -> None:
         """Have a frame wait for the models, and drop the oldest ones where they would take too much memory."""
-        while self._decoded.qsize() * frame.image.width * frame.image.height > MAX_PIXELS:
+        while self._decoded.qsize() * math.prod(frame.stack.size) > MAX_PIXELS:
             self._decoded.get_nowait()
             self._unwanted_count += 1
-        self._decoded.put_nowait(frame)
+        self._decoded.put_nowait([frame])
 
     def _tell_lost(self, error: ZoofleetError) -> None:
         if not self._lost.done():

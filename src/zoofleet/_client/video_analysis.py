@@ -108,8 +108,7 @@ class AsyncVideoAnalysis:
             try:
                 with typed_errors(Ending(call)):
                     async for response in call:
-                        frame = self._take(response, joiner)
-                        if frame is not None:
+                        for frame in self._take(response, joiner):
                             yield frame
                 if self.summary is None:
                     raise UnavailableError("the stream ended before the video's summary")
@@ -127,8 +126,8 @@ class AsyncVideoAnalysis:
 
     def _take(
         self, response: vision_pb2.AnalyzeVideoResponse, joiner: Joiner[vision_pb2.FrameResults]
-    ) -> vision_pb2.FrameResults | None:
-        """Note what a response says of the video, or return the frame that it completes."""
+    ) -> list[vision_pb2.FrameResults]:
+        """Note what a response says of the video, or return the frames that it completes."""
         which = response.WhichOneof("message")
         if which == "info":
             check_confirmed(level_of(self._header), response.info)
@@ -136,8 +135,8 @@ class AsyncVideoAnalysis:
         elif which == "summary":
             self.summary = VideoSummary.from_proto(response.summary)
         else:
-            return next(iter(taken(joiner, response)), None)
-        return None
+            return taken(joiner, response)
+        return []
 
 
 class _Shift:
@@ -177,7 +176,7 @@ async def _send_video(
     call: grpc.aio.StreamStreamCall[Any, Any], header: vision_pb2.VideoHeader, read: Callable[[], bytes]
 ) -> None:
     try:
-        await call.write(vision_pb2.AnalyzeVideoRequest(header=header))
+        await call.write(vision_pb2.AnalyzeVideoRequest(header=header, accepts_batches=True))
         while data := await asyncio.to_thread(read):
             await call.write(vision_pb2.AnalyzeVideoRequest(data=data))
         await call.done_writing()

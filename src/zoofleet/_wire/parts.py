@@ -1,8 +1,8 @@
 """Large items and results travel in parts, so that no gRPC message exceeds 4 MiB, and small ones together.
 
-A stream's messages have a field for the whole (`item`, `result` or `frame`) and a field `part`; those with items or
-results also have a field `batch`, since a message costs more than a small item does. `cut` and `pack` make such
-messages, and a `Joiner` takes them.
+A stream's messages have a field for the whole (`item`, `result` or `frame`) and a field `part`. They also have a
+field `batch`, since a message costs more than a small item does. `cut` and `pack` make such messages, and a `Joiner`
+takes them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,11 @@ _FIELDS: Final[dict[type[Message], str]] = {
     vision_pb2.FrameResults: "frame",
 }
 
-_BATCHES: Final[dict[type[Message], str]] = {vision_pb2.Item: "items", vision_pb2.Result: "results"}
+_BATCHES: Final[dict[type[Message], str]] = {
+    vision_pb2.Item: "items",
+    vision_pb2.Result: "results",
+    vision_pb2.FrameResults: "frames",
+}
 """What travels in batches, and the field of the batch that it stands in."""
 
 _E = TypeVar("_E", bound=Message)
@@ -54,12 +58,12 @@ def cut(envelope: type[_E], whole: Whole) -> Iterator[_E]:
         yield make(part=part)
 
 
-def pack(envelope: type[_E], wholes: Iterable[vision_pb2.Item] | Iterable[vision_pb2.Result]) -> Iterator[_E]:
-    """Yield the messages of a stream that carry items or results: as many in a batch as fit, and large ones in parts.
+def pack(envelope: type[_E], wholes: Iterable[_M]) -> Iterator[_E]:
+    """Yield the messages of a stream with items, results or frames: as many in a batch as fit, large ones in parts.
 
     Args:
         envelope: class of the stream's messages, such as `ClassifyRequest`.
-        wholes: the items or results, in their order; they are copied.
+        wholes: the items, results or frames, in their order; they are copied.
     """
     make: Any = envelope
     batch: list[Any] = []
@@ -152,7 +156,7 @@ class Joiner(Generic[_M]):
         wholes = getattr(envelope.batch, _BATCHES[self._whole])
         if not 1 <= len(wholes) <= BATCH_ITEMS:
             raise InvalidArgumentError(f"a batch of {len(wholes)}; accepted: 1 to {BATCH_ITEMS}")
-        return [(whole.item_id, whole) for whole in wholes]
+        return [(_id_of(whole), whole) for whole in wholes]
 
     def finish(self) -> None:
         """Take note of the stream's end.

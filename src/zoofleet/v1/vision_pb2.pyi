@@ -3064,8 +3064,11 @@ class AnalyzeVideoRequest(message.Message):
 
     HEADER_FIELD_NUMBER: builtins.int
     DATA_FIELD_NUMBER: builtins.int
+    ACCEPTS_BATCHES_FIELD_NUMBER: builtins.int
     data: builtins.bytes
     """The next run of the encoded video's bytes, at most 2 MiB. None if the header has a `uri`."""
+    accepts_batches: builtins.bool
+    """In the first request: the client accepts `batch` responses. Earlier servers ignore it."""
     @builtins.property
     def header(self) -> VideoHeader:
         """First."""
@@ -3075,10 +3078,11 @@ class AnalyzeVideoRequest(message.Message):
         *,
         header: VideoHeader | None = ...,
         data: builtins.bytes = ...,
+        accepts_batches: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["data", b"data", "header", b"header", "message", b"message"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["data", b"data", "header", b"header", "message", b"message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["accepts_batches", b"accepts_batches", "data", b"data", "header", b"header", "message", b"message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_message: _TypeAlias = typing.Literal["header", "data"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
@@ -3094,6 +3098,7 @@ class AnalyzeVideoResponse(message.Message):
     FRAME_FIELD_NUMBER: builtins.int
     PART_FIELD_NUMBER: builtins.int
     SUMMARY_FIELD_NUMBER: builtins.int
+    BATCH_FIELD_NUMBER: builtins.int
     @builtins.property
     def info(self) -> VideoInfo:
         """First."""
@@ -3110,6 +3115,10 @@ class AnalyzeVideoResponse(message.Message):
     def summary(self) -> VideoSummary:
         """Last."""
 
+    @builtins.property
+    def batch(self) -> FrameBatch:
+        """The results of one or more frames. Only for a client that said `accepts_batches`."""
+
     def __init__(
         self,
         *,
@@ -3117,14 +3126,37 @@ class AnalyzeVideoResponse(message.Message):
         frame: FrameResults | None = ...,
         part: Part | None = ...,
         summary: VideoSummary | None = ...,
+        batch: FrameBatch | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["frame", b"frame", "info", b"info", "message", b"message", "part", b"part", "summary", b"summary"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "frame", b"frame", "info", b"info", "message", b"message", "part", b"part", "summary", b"summary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["frame", b"frame", "info", b"info", "message", b"message", "part", b"part", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "frame", b"frame", "info", b"info", "message", b"message", "part", b"part", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["info", "frame", "part", "summary"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["info", "frame", "part", "summary", "batch"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+@typing.final
+class FrameBatch(message.Message):
+    """Frames whose results were ready together, in order."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    FRAMES_FIELD_NUMBER: builtins.int
+    @builtins.property
+    def frames(self) -> containers.RepeatedCompositeFieldContainer[FrameResults]:
+        """1 to 256, 2 MiB of them at most."""
+
+    def __init__(
+        self,
+        *,
+        frames: abc.Iterable[FrameResults] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["frames", b"frames"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 @typing.final
 class VideoInfo(message.Message):

@@ -86,9 +86,10 @@ async def decoded(data: bytes, size: int = 1000, device: str = "cpu") -> tuple[l
     filling = asyncio.create_task(fill())
     found, error = [], None
     try:
-        async for frame in frames:
-            found.append(frame)
-            frames.finish()
+        async for run in frames:
+            for frame in run:
+                found.append(frame)
+                frames.finish()
     except ZoofleetError as raised:
         error = raised
     await frames.close()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import time
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Executor
-from typing import Any
+from typing import Any, Final
 
 import grpc.aio
 from google.protobuf.message import DecodeError
@@ -30,6 +31,9 @@ from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.runtime.cache.model_cache import Residency
+from zoofleet.worker.video.side_processes import SideProcesses
+
+_encoding: Final = SideProcesses("encoding")
 
 
 class VideoRanges:
@@ -108,13 +112,15 @@ class VideoRanges:
             span = video_ranges_pb2.VideoSpan.FromString(zlib.decompress(request.range.video.span))
         except (zlib.error, DecodeError):
             raise InvalidArgumentError("the range's span is not a compressed VideoSpan", "range.video.span") from None
+        _encoding.preload(*SpanEncoder.modules_for(request.job))
         if request.analyzed:
             results = await asyncio.to_thread(unpack_results, request.analyzed)
         else:
             analysis = Analysis(request, span, files, self._pipeline, self._residency, self._segments, outbox)
             results = await analysis.run(on_started, draining)
         if request.HasField("handover"):
-            step = await asyncio.to_thread(SpanEncoder(request, span).encode, results)
+            async with _encoding.host(functools.partial(SpanEncoder, request, span)) as encoder:
+                step = await encoder.call(SpanEncoder.encode, results)
         else:
             step = ranges_pb2.RangeStep()
             step.video.analyzed = await asyncio.to_thread(pack_results, results)

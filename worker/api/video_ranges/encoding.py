@@ -26,7 +26,7 @@ from zoofleet.v1 import jobs_pb2, ranges_pb2, video_ranges_pb2, vision_pb2
 
 
 class SpanEncoder:
-    """Makes the step of a span whose handover has arrived. It blocks."""
+    """Makes the step of a span whose handover has arrived. It runs in a child process, so it needs no torch."""
 
     def __init__(self, request: ranges_pb2.VideoWork, span: video_ranges_pb2.VideoSpan) -> None:
         self._job = request.job
@@ -37,6 +37,15 @@ class SpanEncoder:
         self._incomplete = set(self._before.incomplete_tasks)
         self._frames = [FramesInOrder([task], load=lambda sent: Path(sent.name)) for task in self._job.tasks]
         self._step = ranges_pb2.RangeStep()
+
+    @staticmethod
+    def modules_for(job: jobs_pb2.Job) -> Iterator[str]:
+        """Yield the slow imports that encoding a job's spans needs."""
+        yield __name__
+        if job.output.format in (jobs_pb2.Output.FORMAT_PARQUET, jobs_pb2.Output.FORMAT_DELTA):
+            yield "pyarrow.parquet"
+        if any(task.video.track for task in job.tasks):
+            yield "scipy.optimize"
 
     def encode(self, results: Sequence[bytes]) -> ranges_pb2.RangeStep:
         """Return the step, given the results of `Analysis.run`."""

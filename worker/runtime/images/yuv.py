@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 
 import numpy as np
+import numpy.typing as npt
 from PIL import Image
 from torch import Tensor
 
 from zoofleet._media.image.array_image import pixels_of
 from zoofleet._media.video.yuv import YuvImage
-from zoofleet.models.ops._bytes import resize_yuv
+from zoofleet.models.ops._bytes import resize_yuv, resize_yuv_frames
+from zoofleet.worker.video.frame_stack import FrameStack
 
-__all__ = ["resized_from_yuv"]
+__all__ = ["resized_from_yuv", "resized_stack_from_yuv"]
 
 
 def resized_from_yuv(image: Image.Image, size: tuple[int, int], *, like_opencv: bool = False) -> Tensor | None:
@@ -20,6 +23,16 @@ def resized_from_yuv(image: Image.Image, size: tuple[int, int], *, like_opencv: 
     if not isinstance(image, YuvImage) or not _is_exact(image.width, image.matrix, image.is_full_range):
         return None
     return resize_yuv(image.planes, image.coefficients(), size, like_opencv=like_opencv)
+
+
+def resized_stack_from_yuv(
+    stack: FrameStack, rows: Sequence[int], size: tuple[int, int]
+) -> npt.NDArray[np.uint8] | None:
+    """Return `resize_like_opencv` of some frames, uint8 (len(rows), h, w, 3). None if they must be converted first."""
+    image = stack.image(0)
+    if not isinstance(image, YuvImage) or not _is_exact(image.width, image.matrix, image.is_full_range):
+        return None
+    return resize_yuv_frames(stack.pixels, rows, image.coefficients(), size)
 
 
 @functools.lru_cache(256)

@@ -7,16 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import groupby
 
-import numpy as np
 import torch
 from PIL import Image
 from torch import Tensor
 
+from zoofleet._media.image.array_image import pixels_of
 from zoofleet._media.image.reduction import original_size
+from zoofleet.worker.runtime.images.clip_frames import preprocess_frames
 from zoofleet.worker.runtime.runners.ranking import _ClassifyOptions, _RankingRunner
 from zoofleet.worker.runtime.runners.runner import FrameWindow, Prepared
 from zoofleet.worker.video.decoder_client import frames_of_clip
+from zoofleet.worker.video.frame_stack import FrameStack
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +44,13 @@ class _ClipRunner(_RankingRunner[_ClipOptions]):
         return frames_of_clip(clip, options.num_frames, self._config.resolved_frame_pixels(), min_side)
 
     def prepare(self, images: Iterable[Image.Image], options: _ClipOptions) -> Prepared:
-        return self.join([self._frame(image) for image in images])
+        by_size = groupby(images, lambda image: ((image.height, image.width), original_size(image)))
+        return self.join([self._part(self._frames(run, sizes[0]), *sizes) for sizes, run in by_size])
+
+    def prepare_frames(self, stack: FrameStack, rows: Sequence[int], options: _ClipOptions) -> list[Prepared]:
+        """Return a part for `join` of each frame."""
+        frames = self._frames(map(stack.image, rows), stack.size)
+        return [self._part(frame, stack.size, stack.original_size) for frame in torch.split(frames, 1, dim=1)]
 
     def join(self, parts: Sequence[Prepared]) -> Prepared:
         reduced_size = next((part.reduced_size for part in parts if part.reduced_size), None)
@@ -53,17 +62,14 @@ class _ClipRunner(_RankingRunner[_ClipOptions]):
     def shape_class(self, prepared: Prepared) -> tuple[int, ...]:
         return (prepared.inputs[0].shape[1],)  # frames
 
-    def _frame(self, image: Image.Image) -> Prepared:
-        """Preprocess a frame to (3, 1, h, w)."""
-        self._check_resized(image)
-        size, original = (image.height, image.width), original_size(image)
-        reduced_size = None if size == original else size
-        return Prepared((self._picture(image),), original, (), self._batch_size, reduced_size=reduced_size)
+    def _frames(self, images: Iterable[Image.Image], size: tuple[int, int]) -> Tensor:
+        """Preprocess images of one (H, W) to (3, T, h, w)."""
+        if self._is_gray:
+            images = (image.convert("L").convert("RGB") for image in images)
+        return preprocess_frames(map(pixels_of, images), size, self._preset)
 
-    def _made(self, image: Image.Image) -> Tensor:
-        pixels = torch.from_numpy(np.array(image)).permute(2, 0, 1)  # (3, H, W)
-        frame: Tensor = self._preset(pixels[None])
-        return frame
+    def _part(self, frames: Tensor, size: tuple[int, int], original: tuple[int, int]) -> Prepared:
+        return Prepared((frames,), original, (), self._batch_size, reduced_size=None if size == original else size)
 
     def _prepared(self, frames: Sequence[Tensor]) -> Prepared:
         clip = torch.cat(list(frames), dim=1)  # (3, T, h, w)

@@ -32,10 +32,12 @@ from zoofleet.models.ops._batches import Resizing, jpeg_headers
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.device.stacks import BufferedImage, Stacked, stacks_of
 from zoofleet.worker.runtime.device.transfer import transfer_for
+from zoofleet.worker.runtime.images.frame_stacks import resize_frames
 from zoofleet.worker.runtime.images.image_decoding import decode_bounded, full_size_limit
 from zoofleet.worker.runtime.images.jpeg_runs import JpegLayout, Size, decode_run
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.video.frame_cache import FrameState, state_of
+from zoofleet.worker.video.frame_stack import FrameStack
 
 __all__ = ["MAX_INPUT_PIXELS", "FrameWindow", "Prepared", "Raw", "Runner"]
 
@@ -279,6 +281,17 @@ class Runner(ABC, Generic[_Options]):
         return [
             None if image is None else prepared(image, layout) for image, layout in zip(images, layouts, strict=True)
         ]
+
+    def prepare_frames(self, stack: FrameStack, rows: Sequence[int], options: _Options) -> list[Prepared]:
+        """Return `prepare` of each of some frames, in one buffer if a kernel can make it."""
+        steps = self.resizing(stack.size, stack.original_size)
+        images = steps and resize_frames(stack, rows, steps, pin_memory=self._transfer.pin_memory)
+        if not images:
+            return [self.prepare([stack.image(row)], options) for row in rows]
+        like = self._of_image(images[0][0], options, self._table)
+        shared = stack.original_size, like.key, like.max_batch, like.limits, like.table
+        reduced_size = None if stack.size == stack.original_size else stack.size
+        return [Prepared(image, *shared, reduced_size=reduced_size) for image in images]
 
     def _of_image(self, picture: Tensor, options: _Options, table: Tensor | None) -> Prepared:
         """Return the item for one input (3, H, W). Every runner whose preset has `resizing` implements it."""

@@ -38,11 +38,14 @@ HERE: Final = Path(__file__).resolve().parent
 SHARD_IMAGES: Final = 1000
 OBJECTS: Final = 20
 DENSE_OBJECTS: Final = 10
-VIDEOS: Final = {"1080p": ("1920x1080", "4M"), "540p": ("960x540", "1M")}
+VIDEOS: Final = {"1080p": ("1920x1080", "4M"), "540p": ("960x540", "1M"), "256p": ("340x256", "400k")}
 IMAGES_PER_FRAME: Final = 8
+IMAGES_PER_CLIP: Final = 100
+CLIP_FRAMES: Final = 250
 
 RESNET: Final = ("--model", "resnet50@random")
 PARQUET: Final = ("--output-format", "parquet")
+BOXES: Final = ("--model", "fasterrcnn_resnet50_fpn@random")
 MASKS: Final = ("--model", "maskrcnn_resnet50_fpn@random")
 MAPS: Final = ("--model", "lraspp_mobilenet_v3_large@random")
 FLOWS: Final = ("--model", "raft_small@random")
@@ -59,12 +62,18 @@ MORE_ROWS: Final = {
     "shards-jsonl": RESNET,
     "shards-delta": (*RESNET, "--output-format", "delta"),
     "listing": (*RESNET, *PARQUET),
-    "shards-boxes": ("--model", "fasterrcnn_resnet50_fpn@random", *PARQUET),
+    "shards-boxes": (*BOXES, *PARQUET),
     "shards-masks": (*MASKS, *PARQUET),
     "shards-keypoints": ("--model", "keypointrcnn_resnet50_fpn@random", *PARQUET),
     "shards-yolo-masks": ("--model", "yolo-masks.onnx", *PARQUET),
     "shards-maps": (*MAPS, *PARQUET),
     "folder-maps": (*MAPS, "--no-annotate"),
+    "job-1080p-boxes": (*BOXES, *PARQUET),
+    "job-1080p-counts": (*BOXES, *PARQUET, "--line", "a=0.5,0,0.5,1"),
+    "job-1080p-yolo": ("--model", "yolo.onnx", *PARQUET),
+    "stream-1080p-boxes": (*BOXES, "--no-annotate"),
+    "stream-1080p-counts": (*BOXES, "--no-annotate", "--line", "a=0.5,0,0.5,1"),
+    "clips-256p": ("--model", "r3d_18@random", "--no-annotate"),
     "job-1080p-masks": (*MASKS, *PARQUET),
     "job-1080p-maps": (*MAPS, *PARQUET),
     "job-540p-flows": (*FLOWS, *PARQUET),
@@ -87,7 +96,6 @@ class Cluster:
             "LD_PRELOAD": str(clocks / "gil_clock.so"),
             "PYTHONPATH": os.pathsep.join(map(str, [HERE / "feeding_site", *([tree / "src"] if tree else [])])),
             "FEEDING_CLOCKS": str(clocks),
-            "FEEDING_BASELINE": str(tree or ""),
             "ZOOFLEET_EXACT_ENGINE": "eager",
         }
         folder = Path(tempfile.mkdtemp(dir=clocks))
@@ -109,9 +117,13 @@ class Cluster:
             "folder": (f"{inputs}/files", "--out"),
             "job": ("--manifest", f"{inputs}/{video_of(row)}.mp4", "--output-uri"),
             "file": (f"{inputs}/{video_of(row)}.mp4", "--out"),
+            "stream": (f"{inputs}/{video_of(row)}.mp4", "--out"),
+            "clips": (f"{inputs}/clips", "--out"),
         }
+        kind = row.partition("-")[0]
+        verb = "video" if kind == "stream" else "submit"
         output, before = Path("output").resolve(), self._servers()
-        command = self._start("submit", *(ROWS | MORE_ROWS)[row], *sources[row.partition("-")[0]], str(output))
+        command = self._start(verb, *(ROWS | MORE_ROWS)[row], *sources[kind], str(output))
         _, status, usage = os.wait4(command.pid, 0)
         costs = {role: after - before[role] for role, after in self._servers().items()}
         if status:
@@ -152,11 +164,13 @@ def frames_of(count: int) -> int:
 
 
 def results_of(row: str, count: int) -> int:
+    if row.startswith("clips"):
+        return max(count // IMAGES_PER_CLIP, 1)
     return frames_of(count) - row.endswith("flows") if video_of(row) else count
 
 
-def write_video(name: str, counts: dict[str, int]) -> None:
-    """Write a video of `VIDEOS` to each folder. It repeats two seconds."""
+def write_video(name: str, lengths: dict[str, int]) -> None:
+    """Write a video of `VIDEOS` to each folder, with so many frames. It repeats two seconds."""
     size, bit_rate = VIDEOS[name]
     with av.open(f"testsrc2=s={size}:r=25:d=2", format="lavfi") as source, av.open(f"{name}.mp4", "w") as target:
         stream = target.add_stream("libx264", 25, {"preset": "veryfast", "bf": "0", "b": bit_rate})
@@ -165,15 +179,30 @@ def write_video(name: str, counts: dict[str, int]) -> None:
             frame.pict_type = av.video.frame.PictureType.NONE
             target.mux(stream.encode(frame))
         target.mux(stream.encode())
-    for folder, count in counts.items():
+    for folder, length in lengths.items():
         with av.open(f"{name}.mp4") as source, av.open(f"{folder}/{name}.mp4", "w") as target:
             stream = target.add_stream_from_template(source.streams.video[0])
             packets = [packet for packet in source.demux() if packet.size]
-            for number, original in enumerate(islice(cycle(packets), frames_of(count))):
+            for number, original in enumerate(islice(cycle(packets), length)):
                 packet = av.Packet(bytes(original))
                 packet.stream, packet.is_keyframe = stream, original.is_keyframe
                 packet.pts, packet.dts, packet.duration, packet.time_base = number, number, 1, Fraction(1, 25)
                 target.mux(packet)
+
+
+def write_videos(rows: Sequence[str], counts: dict[str, int]) -> None:
+    """Write the videos and clips that some rows need to each folder."""
+    for row in {video_of(row): row for row in rows}.values():
+        if (name := video_of(row)) is None:
+            continue
+        if not row.startswith("clips"):
+            write_video(name, {folder: frames_of(count) for folder, count in counts.items()})
+            continue
+        write_video(name, dict.fromkeys(counts, CLIP_FRAMES))
+        for folder, count in counts.items():
+            Path(folder, "clips").mkdir()
+            for number in range(results_of(row, count)):
+                os.link(f"{folder}/{name}.mp4", f"{folder}/clips/{number}.mp4")
 
 
 def write_inputs(folder: Path, photos: Sequence[Path], count: int) -> None:
@@ -258,7 +287,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("photos", type=Path, help="a folder of JPEGs, which are repeated")
     parser.add_argument(
-        "--items", type=int, default=8000, help=f"images per job, or {IMAGES_PER_FRAME} times its frames"
+        "--items",
+        type=int,
+        default=8000,
+        help=f"images per job, or {IMAGES_PER_FRAME} times its frames, or {IMAGES_PER_CLIP} times its clips",
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--rows", nargs="+", choices=[*ROWS, *MORE_ROWS], default=[*ROWS])
@@ -279,8 +311,7 @@ def main() -> None:
         write_yolo(work / "yolo.onnx")
         write_yolo(work / "yolo-masks.onnx", masks=True)
         stack.enter_context(chdir(work))
-        for video in filter(None, set(map(video_of, arguments.rows))):
-            write_video(video, counts)
+        write_videos(arguments.rows, counts)
         clusters = {"this tree": Cluster(stack, clocks, None)}
         if arguments.baseline:
             clusters[arguments.baseline] = Cluster(stack, clocks, built_tree(arguments.baseline))

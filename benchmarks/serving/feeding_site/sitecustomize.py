@@ -109,11 +109,23 @@ def empty_dense_networks() -> None:
     sys.modules[runners[kinds.SEGMENT].__module__].upsampled_argmax = lambda _logits, size: label_map(*size)
 
 
+def empty_clip_networks() -> None:
+    import torch
+
+    from zoofleet.worker.runtime.runners import task_runners
+
+    logits, embeddings = torch.rand(512, 400), torch.rand(512, 512)
+    runner = task_runners._RUNNERS[task_runners.TaskKind.CLASSIFY_CLIP]
+    runner.outputs = lambda _runner, batch, _plan: (logits[: len(batch)], embeddings[: len(batch)])
+
+
+# An editable installation would hide a baseline. Decoders must find it too, and inherit only the path.
+if any(Path(folder).match("build/feeding/*/src") for folder in sys.path):
+    sys.meta_path[:] = [finder for finder in sys.meta_path if not type(finder).__module__.startswith("_editable_")]
 if "FEEDING_CLOCKS" in os.environ:
-    if os.environ.get("FEEDING_BASELINE"):  # it is on PYTHONPATH, which an editable installation would hide
-        sys.meta_path[:] = [finder for finder in sys.meta_path if not type(finder).__module__.startswith("_editable_")]
     count_gil_time(Path(os.environ["FEEDING_CLOCKS"]))
     if {"zoofleet", "worker"} <= set(sys.orig_argv[:6]):
         empty_networks()
         empty_rcnns()
         empty_dense_networks()
+        empty_clip_networks()

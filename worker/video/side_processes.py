@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import importlib
 import itertools
+import os
 import queue
+import select
 import signal
 import socket
 import subprocess
@@ -203,13 +205,23 @@ def _reply(function: Callable[..., object], *arguments: object) -> tuple[str, ob
         return "fault", traceback.format_exc()
 
 
+def _end_with_worker(connection: Connection) -> None:
+    """Exit as soon as the worker has gone, even during a long request or import."""
+    hangups = select.poll()
+    hangups.register(connection, select.POLLRDHUP)
+    hangups.poll()
+    os._exit(0)
+
+
 def _serve(connection: Connection) -> None:
     """Answer requests until the worker has gone."""
     for number in (signal.SIGINT, signal.SIGTERM):  # a terminal sends them to all, and the worker still has to drain
         signal.signal(number, signal.SIG_IGN)
-    with connection, suppress(EOFError, OSError):
+    threading.Thread(target=_end_with_worker, args=(connection,), daemon=True).start()
+    with suppress(EOFError, OSError):
         while True:
             connection.send(_reply(*connection.recv()))
+    os._exit(0)  # unloading SciPy and Arrow would only delay the end
 
 
 if __name__ == "__main__":

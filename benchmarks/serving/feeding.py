@@ -29,10 +29,13 @@ import onnx
 import psutil
 import pyarrow.compute as pc
 from benchmarks.harness.machine import Machine
+from benchmarks.harness.slow_server import s3_environment
 from PIL import Image
 from tests.compatibility.releases import extract
+from tests.support.ports import free_port
 
 import zoofleet
+from zoofleet._local.conda_forge import program
 
 HERE: Final = Path(__file__).resolve().parent
 SHARD_IMAGES: Final = 1000
@@ -62,6 +65,8 @@ MORE_ROWS: Final = {
     "shards-jsonl": RESNET,
     "shards-delta": (*RESNET, "--output-format", "delta"),
     "listing": (*RESNET, *PARQUET),
+    "objects": (*RESNET, *PARQUET),
+    "urls": (*RESNET, *PARQUET),
     "shards-boxes": (*BOXES, *PARQUET),
     "shards-masks": (*MASKS, *PARQUET),
     "shards-keypoints": ("--model", "keypointrcnn_resnet50_fpn@random", *PARQUET),
@@ -80,6 +85,12 @@ MORE_ROWS: Final = {
     "file-540p-flows": (*FLOWS, "--no-annotate"),
 }
 """The options of each command. A name begins with the kind of input."""
+
+NGINX: Final = """
+daemon off; master_process off; pid {folder}/nginx.pid;
+events {{ worker_connections 4096; }}
+http {{ access_log off; server {{ listen 127.0.0.1:{port}; root {folder}; default_type image/jpeg; }} }}
+"""
 
 ROLES: Final = ("worker", "scheduler", "command", "Redis", "children")
 
@@ -100,7 +111,8 @@ class Cluster:
         }
         folder = Path(tempfile.mkdtemp(dir=clocks))
         self._log, ready = folder / "log", folder / "ready"
-        self._up = self._start("up", "--port", "0", "--data-dir", str(folder / "data"), "--ready-file", str(ready))
+        options = ("--port", "0", "--data-dir", str(folder / "data"), "--uri-network", "127.0.0.1/32")
+        self._up = self._start("up", *options, "--ready-file", str(ready))
         stack.callback(self._up.wait)
         stack.callback(self._up.terminate)
         while not (ready.exists() and ready.read_text()):
@@ -114,6 +126,8 @@ class Cluster:
         sources = {
             "shards": ("--manifest", f"{inputs}/*.tar", "--output-uri"),
             "listing": ("--manifest", f"{inputs}/files/", "--output-uri"),
+            "objects": ("--manifest", f"{inputs}/objects.txt", "--output-uri"),
+            "urls": ("--manifest", f"{inputs}/urls.txt", "--output-uri"),
             "folder": (f"{inputs}/files", "--out"),
             "job": ("--manifest", f"{inputs}/{video_of(row)}.mp4", "--output-uri"),
             "file": (f"{inputs}/{video_of(row)}.mp4", "--out"),
@@ -217,6 +231,19 @@ def write_inputs(folder: Path, photos: Sequence[Path], count: int) -> None:
         os.link(folder / "0.tar", folder / f"{number}.tar")
 
 
+def serve_inputs(stack: ExitStack, work: Path, counts: dict[str, int]) -> None:
+    """Serve each folder's photos with nginx, which also stands in for S3, and write lists of their URLs and objects."""
+    url, config = f"http://127.0.0.1:{(port := free_port())}", work / "nginx.conf"
+    config.write_text(NGINX.format(folder=work, port=port))
+    server = stack.enter_context(subprocess.Popen([program("nginx", "nginx=1"), "-c", config, "-e", "stderr"]))
+    stack.callback(server.terminate)
+    os.environ.update(s3_environment(url))
+    for folder, count in counts.items():
+        for name, root in (("objects", "s3:/"), ("urls", url)):
+            lines = (f"{root}/{folder}/files/{number}.jpg\n" for number in range(count))
+            (work / folder / f"{name}.txt").write_text("".join(lines))
+
+
 def write_yolo(path: Path, *, masks: bool = False) -> None:
     """Write a model with YOLO11n's shapes that finds the same objects in any image, each with ten anchors."""
     random = np.random.default_rng(0)
@@ -312,6 +339,8 @@ def main() -> None:
         write_yolo(work / "yolo-masks.onnx", masks=True)
         stack.enter_context(chdir(work))
         write_videos(arguments.rows, counts)
+        if {"objects", "urls"} & {*arguments.rows}:
+            serve_inputs(stack, work, counts)
         clusters = {"this tree": Cluster(stack, clocks, None)}
         if arguments.baseline:
             clusters[arguments.baseline] = Cluster(stack, clocks, built_tree(arguments.baseline))

@@ -235,7 +235,8 @@ def serve_inputs(stack: ExitStack, work: Path, counts: dict[str, int]) -> None:
     """Serve each folder's photos with nginx, which also stands in for S3, and write lists of their URLs and objects."""
     url, config = f"http://127.0.0.1:{(port := free_port())}", work / "nginx.conf"
     config.write_text(NGINX.format(folder=work, port=port))
-    server = stack.enter_context(subprocess.Popen([program("nginx", "nginx=1"), "-c", config, "-e", "stderr"]))
+    user = ["-g", "user root;"] if os.geteuid() == 0 else []  # its default group may not exist
+    server = stack.enter_context(subprocess.Popen([program("nginx", "nginx=1"), "-c", config, "-e", "stderr", *user]))
     stack.callback(server.terminate)
     os.environ.update(s3_environment(url))
     for folder, count in counts.items():

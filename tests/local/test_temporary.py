@@ -145,14 +145,17 @@ def test_it_shares_models_with_up_but_not_jobs(tmp_path):
 
 @pytest.fixture
 def site(monkeypatch):
-    """`urls.txt` lists 60 photos on a web server. It serves those below `limit`, counts them, and drops other calls."""
-    state = SimpleNamespace(served=[], limit=0)
+    """`urls.txt` lists 60 photos on a web server. It serves those below `limit`, and drops other calls.
+
+    `served` has each photo once for each limit, because a worker rereads its last file to detect an outage.
+    """
+    state = SimpleNamespace(served=set(), limit=0)
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             if (number := int(Path(self.path).stem)) >= state.limit:
                 return
-            state.served.append(number)
+            state.served.add((number, state.limit))
             data = photo(number)
             with suppress(OSError):
                 self.send_response(200)
@@ -225,7 +228,7 @@ def test_it_ends_with_the_command_which_then_resumes(site, monkeypatch, form, sa
     stop(command, signal.SIGKILL)
     site.limit = 60
     finish(start(*arguments))
-    assert sorted(site.served) == list(range(60))
+    assert sorted(number for number, _ in site.served) == list(range(60))
     found = sorted((int(Path(row["item"]).stem), set(row["categories"])) for row in read_output("out").to_pylist())
     assert found == [(n, {name for name, step in (("red", 2), ("green", 3)) if not n % step}) for n in range(60)]
 
@@ -334,7 +337,8 @@ def test_a_folder_that_0_6_has_left_resumes_in_python(earlier_release, site):
     stop(command, signal.SIGKILL)
     site.limit = 60
     run = zoofleet.submit("urls.txt", "Best Model.onnx")
-    assert (run.skipped_count, run.to_pandas()["item"].nunique()) == (10, 60) and sorted(site.served) == list(range(60))
+    assert (run.skipped_count, run.to_pandas()["item"].nunique()) == (10, 60)
+    assert sorted(number for number, _ in site.served) == list(range(60))
 
 
 def test_a_kept_job_resumes_with_one_more_file_and_a_running_cluster(tmp_path):

@@ -127,7 +127,15 @@ def test_no_test_starts_after_the_deadline(tmp_path: Path) -> None:
     [
         ("step a true; step b true & wait $!", 0, ["a\tok", "b\tok"]),
         ("step a false; step b true", 1, ["a\tFAILED"]),
-        ("step a sleep 100 & a=$!; (step b false; step c true) & wait $a", 1, ["b\tFAILED"]),
+        # Bash can lose a signal while it starts a command, so b fails only once a is running.
+        (
+            (
+                "step a sh -c 'touch started; exec sleep 100' & a=$!; "
+                "(until [ -e started ]; do sleep 0.1; done; sleep 1; step b false; step c true) & wait $a"
+            ),
+            1,
+            ["b\tFAILED"],
+        ),
     ],
 )
 def test_a_failed_step_stops_the_others(steps: str, code: int, outcomes: list[str], tmp_path: Path) -> None:

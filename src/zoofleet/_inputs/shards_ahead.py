@@ -9,7 +9,7 @@ from typing import BinaryIO, Final
 
 from zoofleet._inputs.file_views import differs
 from zoofleet._inputs.formats import is_tar
-from zoofleet._storage.calls import Call, raise_if_stopped
+from zoofleet._storage.calls import Call, wait_for
 from zoofleet._storage.schemes import BUCKETS
 from zoofleet._storage.storage import Storage, read_ahead
 from zoofleet.errors import ZoofleetError
@@ -39,8 +39,7 @@ class ShardsAhead:
         """Return the file of a shard, and start to open the following ones unless it `is_last`."""
         shard, file = self._shards[number], None
         if (opening := self._opening.get(number)) is not None:
-            while not futures.wait([opening], 0.25).done:
-                raise_if_stopped()
+            wait_for(opening)
             file = self._opening.pop(number).result()
         if file is None:
             file = self._opener(shard.uri, shard.version)

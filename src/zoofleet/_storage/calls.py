@@ -6,13 +6,13 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor, Future, wait
 from contextvars import ContextVar
 from typing import Final, TypeVar
 
 from zoofleet.errors import CancelledError
 
-__all__ = ["Call", "in_thread", "progress", "raise_if_stopped", "sleep"]
+__all__ = ["Call", "in_thread", "progress", "raise_if_stopped", "sleep", "wait_for"]
 
 _T = TypeVar("_T")
 
@@ -87,6 +87,12 @@ def raise_if_stopped() -> None:
     """Raise CancelledError if the current call was stopped, without reporting progress."""
     if (call := _current.get()) is not None and call._stopped.is_set():
         raise CancelledError("the read was cancelled")
+
+
+def wait_for(future: Future[_T]) -> None:
+    """Wait until a future is done. Raises CancelledError if the current call is stopped meanwhile."""
+    while not wait([future], 0.25).done:
+        raise_if_stopped()
 
 
 def sleep(seconds: float) -> None:

@@ -12,7 +12,7 @@ from typing import IO, Final
 
 from zoofleet._storage.bucket_requests import Block
 from zoofleet._storage.byte_budget import ByteBudget
-from zoofleet._storage.calls import Call, progress, raise_if_stopped
+from zoofleet._storage.calls import Call, progress, wait_for
 from zoofleet._storage.uris import shown, too_large
 from zoofleet.errors import CredentialsError, InvalidArgumentError, PermissionDeniedError, UnavailableError
 
@@ -115,8 +115,7 @@ class ObjectReader(io.RawIOBase):
             return
         if span is not self._footer:
             self._use(span)
-        while not futures.wait([span.block], 0.25).done:
-            raise_if_stopped()
+        wait_for(span.block)
         try:
             self._block, self._start = span.block.result(), span.start
         except Exception:

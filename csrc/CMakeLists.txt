@@ -32,9 +32,9 @@ set(ZOOFLEET_INSTALL_DIR zoofleet/models/ops)
 
 find_package(Threads REQUIRED)
 set(convolution convolution.cpp depthwise.cpp matrix_product.cpp winograd.cpp)
-add_library(zoofleet_ops SHARED bilinear.cpp correlation.cpp jpeg_headers.cpp label_maps.cpp launchers.cpp nms.cpp
-            paste_masks.cpp prototype_masks.cpp resize.cpp resize_batch.cpp rle.cpp roi_align.cpp upsampled_argmax.cpp
-            ${convolution})
+add_library(zoofleet_ops SHARED bilinear.cpp correlation.cpp flows.cpp jpeg_headers.cpp label_maps.cpp launchers.cpp
+            nms.cpp paste_masks.cpp prototype_masks.cpp resize.cpp resize_batch.cpp rle.cpp roi_align.cpp
+            upsampled_argmax.cpp ${convolution})
 # Contraction to fused multiply-add would round differently from one instruction set to the next.
 target_compile_options(zoofleet_ops PRIVATE -O3 -ffp-contract=off -fno-math-errno -fno-trapping-math -Wall -Wextra)
 # The convolution is held to a tolerance, not to the bit, and is twice as fast with it.

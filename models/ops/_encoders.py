@@ -1,4 +1,4 @@
-"""Kernels that encode a worker's masks and label maps without the GIL. They take NumPy arrays.
+"""Kernels that encode a worker's masks, label maps and flows without the GIL. They take NumPy arrays.
 
 Shapes: N images, K masks of all images, M x M samples of a mask, E prototypes of h x w cells, H x W pixels.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 from array import array
 from collections.abc import Callable, Sequence
+from enum import IntEnum
 from itertools import chain, pairwise
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -15,6 +16,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from zoofleet._media.buffers import new_bytes
+from zoofleet._media.flows import flo_header, npy_header
 from zoofleet._media.label_maps import EncodedMap
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import _library
@@ -35,6 +38,15 @@ class Masks(NamedTuple):
 
     rles: npt.NDArray[np.object_]
     areas: npt.NDArray[np.int64]
+
+
+class FlowFile(IntEnum):
+    """The files of flows, numbered as `zoofleet_flow_format`."""
+
+    FLO = 0
+    ROUNDED_FLO = 1
+    """A `.flo` file with the values of the `.npy` file."""
+    NPY = 2
 
 
 def paste_batch(masks: _Array, boxes: _Array, sizes: _Array) -> Masks:
@@ -80,6 +92,20 @@ def encode_label_maps(labels: npt.NDArray[np.uint8], maps: Sequence[tuple[int, i
         EncodedMap.of_stream(height, width, streams[at], pixels[256 * at : 256 * at + classes[at]].tolist())
         for at, (_, height, width) in enumerate(maps)
     ]
+
+
+def encode_flow(flow: npt.NDArray[np.float32], kind: FlowFile) -> tuple[bytes, float]:
+    """Return the file of a flow (2, H, W), as `_media.flows` encodes it, and the mean speed of its values in pixels."""
+    _, height, width = flow.shape
+    if flow.dtype != np.float32 or flow.strides[2] != flow.itemsize:
+        flow = np.ascontiguousarray(flow, np.float32)
+    header, value_bytes = (npy_header(width, height), 2) if kind is FlowFile.NPY else (flo_header(width, height), 4)
+    file, values = new_bytes(header, 2 * height * width * value_bytes)
+    speeds = np.empty((height, width), np.float32)
+    layout = height, width, flow.strides[0] // flow.itemsize, flow.strides[1] // flow.itemsize
+    outputs = values.ctypes.data, speeds.ctypes.data
+    _library.check(_library.cpu.zoofleet_encode_flow(flow.ctypes.data, *layout, kind, *outputs))
+    return file, float(speeds.mean())
 
 
 def _zeros(count: int) -> array[int]:

@@ -14,7 +14,7 @@ import grpc.aio
 from google.protobuf import empty_pb2
 
 from zoofleet._serving.handlers import aborting, check_first
-from zoofleet._values.attachments import attachments_of, messages_of
+from zoofleet._values.attachments import attachments_of
 from zoofleet._values.segment_items import CUTTING_LEVEL
 from zoofleet._wire import pages
 from zoofleet._wire.levels import ATTACHED_RESULTS, LEVEL, check_known, unwrap
@@ -333,7 +333,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
                 raise _dropped(job)
             data, start = stored.data if request.accepts_attachments else await files.inlined(job, result), place + 1
             for each in attachments_of(result):
-                for response in await asyncio.to_thread(messages_of, each.name, await files.read(job, each)):
+                for response in await files.responses(job, each):
                     yield response
             for response in respond([StoredResult(stored.position, data)]):
                 yield response

@@ -28,6 +28,15 @@ _log: Final = logging.getLogger(__name__)
 _ASKED: Final = 4
 """Workers that are looked at for a short job. Taking the best of a few spreads load nearly as well as that of all."""
 
+_LINK_OPTIONS: Final = (
+    ("grpc.use_local_subchannel_pool", 1),
+    # A fixed window instead of a growing one. grpc.aio holds the GIL while it writes what the window admits, and
+    # gRPC's own threads send the rest of a large message.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 1024 * 1024),
+    ("grpc.http2.max_frame_size", 1024 * 1024),
+)
+
 _NOTHING: Final = Reaped(0, 0, 0, 0, more=False)
 
 _AHEAD_CHUNKS: Final = 2
@@ -118,7 +127,7 @@ class Dispatcher:
             if link is not None:
                 self._close(worker_id)
             if worker is not None and self._fleet.supplies(worker):
-                channel = self._fleet.connect(worker, ("grpc.use_local_subchannel_pool", 1))
+                channel = self._fleet.connect(worker, *_LINK_OPTIONS)
                 self._links[worker_id] = WorkerLink(
                     worker, channel, self._queue, self._config, self._fleet, self._idle, self._ranges
                 )

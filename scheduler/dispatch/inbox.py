@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from zoofleet._media.buffers import joined
 from zoofleet._values.attachments import FileJoiner, FilePart
 
 _WRITES: Final = 16
@@ -16,9 +15,9 @@ _BYTES: Final = 16 * 1024 * 1024
 
 
 class Inbox:
-    """Passes files to `write` with their names, a few at a time. Its methods raise what that raises."""
+    """Passes the name and blocks of each file to `write`, a few at a time. Its methods raise what that raises."""
 
-    def __init__(self, write: Callable[[str, bytes], Awaitable[None]]) -> None:
+    def __init__(self, write: Callable[[str, Sequence[memoryview]], Awaitable[None]]) -> None:
         self._write = write
         self._joiner = FileJoiner()
         self._writing: deque[tuple[asyncio.Future[None], int]] = deque()
@@ -26,8 +25,7 @@ class Inbox:
     async def add(self, part: FilePart) -> None:
         """Take the next part of a file."""
         if blocks := self._joiner.add(part):
-            file = await asyncio.to_thread(joined, b"", blocks)
-            self._writing.append((asyncio.ensure_future(self._write(part.name, file)), len(file)))
+            self._writing.append((asyncio.ensure_future(self._write(part.name, blocks)), sum(map(len, blocks))))
         while len(self._writing) > _WRITES or sum(size for _, size in self._writing) > _BYTES:
             await self._writing.popleft()[0]
 

@@ -390,13 +390,13 @@ class TaskStream:
         self._writer.cancel()
         self._on_end(self, end)
 
-    async def _store(self, name: str, file: bytes) -> None:
+    async def _store(self, name: str, blocks: Sequence[memoryview]) -> None:
         """Write an attachment to the blob store, retrying for as long as its chunk is wanted."""
         pauses = backoff(0.2, 10.0)
         for lease in [each.lease for each in self.chunks.values() if is_blob_name(name, prefix_of(each.lease))]:
             while lease.token in self.chunks:
                 try:
-                    return await self._attachments.write(lease.job_id, name, file)
+                    return await self._attachments.write(lease.job_id, name, blocks)
                 except ZoofleetError as error:
                     _log.warning("results of jobs/%s are waiting for the blob store: %s", lease.job_id, error)
                     await asyncio.sleep(next(pauses))

@@ -7,6 +7,7 @@ in the output's folder, and the range waits in Redis without a lease.
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -16,6 +17,7 @@ import grpc.aio
 
 from zoofleet import errors
 from zoofleet._inputs.retries import is_throttled, retry_after, server_wait
+from zoofleet._media.buffers import joined
 from zoofleet._values.attachments import deserializer
 from zoofleet._wire.levels import ATTACHED_RESULTS
 from zoofleet._wire.limits import SEGMENT_FRAMES
@@ -156,9 +158,9 @@ class VideoRangeRun(LeasedRange):
             call.cancel()
             inbox.close()
 
-    async def _write_file(self, job: JobRecord, stage: str, name: str, file: bytes) -> None:
+    async def _write_file(self, job: JobRecord, stage: str, name: str, blocks: Sequence[memoryview]) -> None:
         check_name(name, stage)
-        await self._staged(job, lambda staging: staging.write_file(name, file))
+        await self._staged(job, lambda staging: staging.write_file(name, joined(b"", blocks)))
 
     async def _retry(self, failed: vision_pb2.Result) -> bool:
         """End the lease so that the range runs again later. Return False if it has no retries left."""

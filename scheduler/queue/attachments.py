@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from zoofleet._storage.storage import Storage
-from zoofleet._values.attachments import attachments_of, detach, is_intact, is_large, leaves_of, reattach
+from zoofleet._values.attachments import attachments_of, detach, is_intact, is_large, leaves_of, messages_of, reattach
 from zoofleet._values.results import Load
 from zoofleet._wire.names import job_name
 from zoofleet.errors import DataLossError, ItemTooLargeError, NotFoundError, UnavailableError, ZoofleetError
@@ -38,6 +39,13 @@ def is_output_name(name: str, prefix: str) -> bool:
     return found is not None and found[1].startswith(f"{prefix}-")
 
 
+def _checked(job: JobRecord, attachment: vision_pb2.Attachment, file: bytes) -> bytes:
+    if not file or not is_intact(attachment, file):
+        name = attachment.name[:200]
+        raise DataLossError(f"the file {name!r} of {job_name(job.job_id)} is lost or damaged; rerun the job")
+    return file
+
+
 class Attachments:
     """The attachments of all jobs."""
 
@@ -46,9 +54,9 @@ class Attachments:
         self._blobs = blobs
         self._outputs = Storage(config.output_prefixes)
 
-    async def write(self, job_id: str, name: str, file: bytes) -> None:
+    async def write(self, job_id: str, name: str, blocks: Sequence[bytes | memoryview]) -> None:
         """Write one to the blob store. Unless a result refers to it, it stays for as long as its job."""
-        await self._blobs.put_attachment(job_id, name, file)
+        await self._blobs.put_attachment(job_id, name, blocks)
 
     async def detached(self, lease: Lease, ready: ReadyResult) -> ReadyResult:
         """Move the large flows and label maps that a result still contains to the blob store, and set its `files`."""
@@ -57,7 +65,7 @@ class Attachments:
             for number, leaf in enumerate(filter(is_large, leaves_of(result))):
                 file = await asyncio.to_thread(detach, leaf)
                 leaf.attachment.name = f"{prefix_of(lease)}-item-{ready.index}-{number}"
-                await self.write(lease.job_id, leaf.attachment.name, file)
+                await self.write(lease.job_id, leaf.attachment.name, [file])
         except ZoofleetError:  # like other results, it then stays in Redis
             result.ParseFromString(ready.data)
         if not (found := [each for each in attachments_of(result) if is_blob_name(each.name, prefix_of(lease))]):
@@ -72,6 +80,15 @@ class Attachments:
             DataLossError: it is missing or damaged.
             UnavailableError: its store cannot be read now.
         """
+        return await asyncio.to_thread(_checked, job, attachment, await self._read(job, attachment))
+
+    async def responses(self, job: JobRecord, attachment: vision_pb2.Attachment) -> list[bytes]:
+        """Return the serialized responses that carry an attachment's file. Raises as `read` does."""
+        file = await self._read(job, attachment)
+        return await asyncio.to_thread(lambda: messages_of(attachment.name, _checked(job, attachment, file)))
+
+    async def _read(self, job: JobRecord, attachment: vision_pb2.Attachment) -> bytes:
+        """Return the unchecked file, or no bytes if it is missing."""
         name, size, file = attachment.name, attachment.size_bytes, b""
         try:
             with suppress(NotFoundError, ItemTooLargeError):
@@ -82,8 +99,6 @@ class Attachments:
                     file = await asyncio.to_thread(storage.read, f"{job.spec.output.uri}/{name}", size)
         except ZoofleetError as error:
             raise UnavailableError(f"a file of {job_name(job.job_id)} cannot be read: {error}") from None
-        if not file or not await asyncio.to_thread(is_intact, attachment, file):
-            raise DataLossError(f"the file {name[:200]!r} of {job_name(job.job_id)} is lost or damaged; rerun the job")
         return file
 
     def loader(self, job: JobRecord) -> Load:

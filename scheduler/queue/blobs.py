@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 from urllib.parse import unquote
 
+from zoofleet._media.buffers import joined
 from zoofleet._storage.disk_space import check_reserve
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import (
@@ -238,9 +239,11 @@ class Blobs:
             raise DataLossError(f"the blob store has damaged results of jobs/{job_id}")
         return [StoredResult(position, result) for position, result in enumerate(_unpack(data), int(first))]
 
-    async def put_attachment(self, job_id: str, name: str, data: bytes) -> None:
-        """Write an attachment."""
-        await self._write(await self._open(), [(f"results/{job_id}/{name}", data)])
+    async def put_attachment(self, job_id: str, name: str, blocks: Sequence[bytes | memoryview]) -> None:
+        """Write the blocks of an attachment as one file."""
+        home = await self._open()
+        await self._run(lambda: self._put(home, f"results/{job_id}/{name}", joined(b"", blocks)))
+        await self.check()
 
     async def get_attachment(self, job_id: str, name: str, size: int) -> bytes:
         """Return an attachment. Raises NotFoundError if it is missing, and ItemTooLargeError if it exceeds `size`."""

@@ -7,19 +7,28 @@ import functools
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from zoofleet._values.attachments import MIN_BYTES
 from zoofleet._values.outcomes.batch import Outcomes
-from zoofleet._values.outcomes.flow import Flow, encode_apart
+from zoofleet._values.outcomes.flow import Flow
 from zoofleet._values.result_batch import success
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet.errors import ZoofleetError
+from zoofleet.models.ops._encoders import FlowFile, encode_flow
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.outbox import FileSender
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.items import Item
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.engine.work import AwaitedWork, Spec
+
+_FLOW_FILES: Final = {
+    vision_pb2.FLOW_ENCODING_FLOAT16: FlowFile.ROUNDED_FLO,
+    vision_pb2.FLOW_ENCODING_FLO: FlowFile.FLO,
+    vision_pb2.FLOW_ENCODING_NPY: FlowFile.NPY,
+}
 
 
 class _FrameWork(AwaitedWork):
@@ -42,14 +51,14 @@ class _FrameWork(AwaitedWork):
 class FrameRuns:
     """Gathers the items of one task into runs. `close` it in the end.
 
-    With `flows_apart`, the result of a large flow may lack its data. `files` then has its file, by the item's id.
+    With a `sender`, a large flow is encoded straight to its attachment. `files` has its responses, by the item's id.
     """
 
     def __init__(
-        self, pipeline: Pipeline, task: VisionTask, deadline: int | None, *, flows_apart: bool = False
+        self, pipeline: Pipeline, task: VisionTask, deadline: int | None, sender: FileSender | None = None
     ) -> None:
-        self.files: dict[str, bytes] = {}
-        self._flows_apart = flows_apart
+        self.files: dict[str, list[bytes]] = {}
+        self._sender = sender
         self._pipeline = pipeline
         self._task = task
         encode_batch = None if task.has_png_masks else self._encode_batch
@@ -87,11 +96,16 @@ class FrameRuns:
     def _encode(
         self, item_id: str, arrived: float, outcome: Outcome | ZoofleetError, precision: Precision
     ) -> vision_pb2.Result:
-        if not (self._flows_apart and isinstance(outcome, Flow) and 2 * outcome.flow.size >= MIN_BYTES):
+        encoding = self._task.message.estimate_flow.flow_encoding
+        sender = self._sender if encoding in _FLOW_FILES else None
+        if sender is None or not isinstance(outcome, Flow) or 2 * outcome.flow.size < MIN_BYTES:
             return self._task.result(item_id, arrived, outcome, precision)
-        flow, self.files[item_id] = encode_apart(outcome, self._task.message.estimate_flow.flow_encoding)
+        file, speed = encode_flow(outcome.flow, _FLOW_FILES[encoding])
+        _, height, width = outcome.flow.shape
         result = success(self._task.message, precision.value)
-        result.MergeFrom(vision_pb2.Result(item_id=item_id, flow=flow))
+        result.item_id = item_id
+        result.flow.CopyFrom(vision_pb2.Flow(width=width, height=height, encoding=encoding, mean_speed=speed))
+        self.files[item_id] = sender.detach(result, file)
         result.duration.FromNanoseconds(int((time.monotonic() - arrived) * 1e9))
         return result
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
@@ -35,8 +34,8 @@ from zoofleet.worker.api.downloads import DownloadQueue, Downloads
 from zoofleet.worker.api.file_runs import read_files
 from zoofleet.worker.api.item_trace import traced_run
 from zoofleet.worker.api.job_files import JobFiles
-from zoofleet.worker.api.outbox import Outbox
-from zoofleet.worker.api.video_segment import Segments, SendFile
+from zoofleet.worker.api.outbox import FileSender, Outbox
+from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.fair_queue import Entry, is_late
@@ -415,11 +414,11 @@ class ItemRunner:
         self._pipeline.count_error(failure)
         return self._task.failed(item_id, failure)
 
-    def _sender(self, pending: _Pending, item: vision_pb2.Item) -> SendFile | None:
+    def _sender(self, pending: _Pending, item: vision_pb2.Item) -> FileSender | None:
         if self._outbox is None or not item.attachment_prefix:
             return None
         prefix = f"{item.attachment_prefix}-{pending.position}"
-        return functools.partial(self._outbox.send_file, lambda frame: f"{prefix}-{frame.item_id}")
+        return FileSender(self._outbox, lambda frame: f"{prefix}-{frame.item_id}")
 
     def _data_of(self, media: vision_pb2.Media) -> bytes:
         """Return the bytes of media that are not given by URI."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import grpc.aio
@@ -25,18 +26,26 @@ class Outbox:
             for message in messages:
                 await self._context.write(message)
 
-    async def send_file(
-        self, name_of: Callable[[vision_pb2.Result], str], result: vision_pb2.Result, encoded: bytes
-    ) -> None:
-        """Send a result's flow or label map ahead as an attachment, if it is large or `encoded` apart."""
 
-        def detached() -> list[bytes]:
-            file = detach(result, encoded)
-            result.attachment.name = name_of(result)
-            return messages_of(result.attachment.name, file)
+@dataclass(frozen=True, slots=True)
+class FileSender:
+    """Sends the flows and label maps of one segment's frames as attachments, which `name_of` names."""
 
-        if encoded or is_large(result):
+    outbox: Outbox
+    name_of: Callable[[vision_pb2.Result], str]
+
+    def detach(self, result: vision_pb2.Result, file: bytes = b"") -> list[bytes]:
+        """Give a result an attachment in place of its data, or for `file`, and return the responses. This blocks."""
+        file = detach(result, file)
+        result.attachment.name = self.name_of(result)
+        return messages_of(result.attachment.name, file)
+
+    async def send(self, result: vision_pb2.Result, detached: Sequence[bytes] = ()) -> None:
+        """Send what `detach` has returned for a result. Without that, detach its data first if they are large."""
+        if is_large(result):
+            detached = await asyncio.to_thread(self.detach, result)
+        if detached:
             # A cancelled segment must not leave half a file in a stream that others share.
-            writing = asyncio.ensure_future(self.write(await asyncio.to_thread(detached)))
+            writing = asyncio.ensure_future(self.outbox.write(detached))
             writing.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may wait
             await asyncio.shield(writing)

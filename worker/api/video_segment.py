@@ -7,7 +7,7 @@ import functools
 import os
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Final, TypeAlias
 
 from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
@@ -16,6 +16,7 @@ from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLarg
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.frame_journal import FrameJournal, FrameJournals
 from zoofleet.worker.api.frame_runs import FrameRuns
+from zoofleet.worker.api.outbox import FileSender
 from zoofleet.worker.api.video_task import TaskState, framing_for, task_state
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
@@ -24,9 +25,7 @@ from zoofleet.worker.ffmpeg.decode_file import decode_segment
 from zoofleet.worker.runtime.cache.model_cache import Residency
 from zoofleet.worker.video.frames import STARTED_FRAMES, DecodedFrames, TakenFrame
 
-__all__ = ["Segments", "SendFile"]
-
-SendFile: TypeAlias = Callable[[vision_pb2.Result, bytes], Awaitable[None]]
+__all__ = ["Segments"]
 
 _Answer: TypeAlias = asyncio.Future[vision_pb2.Result]
 
@@ -63,7 +62,7 @@ class Segments:
         item_id: str,
         item: vision_pb2.Item,
         deadline: int | None,
-        send_file: SendFile | None = None,
+        sender: FileSender | None = None,
     ) -> vision_pb2.Result:
         """Run a task on the frames that it takes of a segment, and return one result for all of them.
 
@@ -72,7 +71,7 @@ class Segments:
             item_id: the item's id.
             item: has the segment.
             deadline: the time after which no further frame runs, in milliseconds since the epoch; None for never.
-            send_file: may replace a frame's flow or label map by an attachment, as soon as it is ready.
+            sender: may replace a frame's flow or label map by an attachment, as soon as it is ready.
 
         Raises:
             InvalidArgumentError: the item has no segment, or one that does not fit the task.
@@ -103,7 +102,7 @@ class Segments:
                     state.position = -(-taken.earlier_count % state.stride)  # clips begin as in the whole video
                     with self._pipeline.batcher.beside_decoder():
                         results = await self._analyze(
-                            state, frames, segment.first_frame + segment.context_count, deadline, journal, send_file
+                            state, frames, segment.first_frame + segment.context_count, deadline, journal, sender
                         )
                 finally:
                     await asyncio.shield(frames.close())
@@ -134,13 +133,13 @@ class Segments:
         first_index: int,
         deadline: int | None,
         journal: FrameJournal,
-        send_file: SendFile | None,
+        sender: FileSender | None,
     ) -> vision_pb2.SegmentResults:
         """Return the results of the frames from `first_index` on."""
         results = vision_pb2.SegmentResults()
         size = 0
-        is_apart = send_file is not None and journal.path is None  # a journal needs whole results
-        runs = FrameRuns(self._pipeline, state.task, deadline, flows_apart=is_apart)
+        # A journal needs whole results.
+        runs = FrameRuns(self._pipeline, state.task, deadline, sender if journal.path is None else None)
         # Each item's frame with its number from 1, whether it needs the model, and the answer unless that is saved.
         running: deque[tuple[int, vision_pb2.FrameResults, bool, _Answer | None]] = deque()
 
@@ -163,8 +162,8 @@ class Segments:
             if needs_model:
                 computed = journal.saved(index) if answer is None else journal.saving(index, answer)
             result = await state.result(index, computed, self._pipeline)
-            if send_file is not None:
-                await send_file(result, runs.files.pop(result.item_id, b""))
+            if sender is not None:
+                await sender.send(result, runs.files.pop(result.item_id, ()))
             if size + (own := result.ByteSize()) > SEGMENT_RESULT_BYTES:
                 result, own = state.task.failed(result.item_id, _too_large(own, size)), 0
             written.results.append(result)

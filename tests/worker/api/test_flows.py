@@ -26,7 +26,7 @@ from zoofleet.errors import DataLossError, ItemTooLargeError
 from zoofleet.scheduler.queue.recent_results import Newest
 from zoofleet.scheduler.queue.records import LeasedItem, ReadyResult
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.api.outbox import Outbox
+from zoofleet.worker.api.outbox import FileSender, Outbox
 
 RAFT = "raft_small@random"
 FIELD = np.random.default_rng(0).normal(0, 30, (2, 37, 53)).astype(np.float32)
@@ -138,7 +138,7 @@ async def test_a_write_that_fails_after_its_segment_is_cancelled_logs_nothing(ca
         raise ConnectionError
 
     outbox, result = Outbox(SimpleNamespace(write=write)), vision_pb2.Result(flow={"width": 1, "height": 1})
-    sending = asyncio.create_task(outbox.send_file(lambda _: "name", result, b"file"))
+    sending = asyncio.create_task(FileSender(outbox, lambda _: "name").send(result, [b"file"]))
     await started.wait()
     sending.cancel()
     await asyncio.wait([sending])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from functools import partial
 from typing import cast
 
 from zoofleet._outputs.parts import file_path, frame_name
@@ -21,10 +20,10 @@ from zoofleet._wire.status import from_status
 from zoofleet.errors import FailedPreconditionError, ZoofleetError
 from zoofleet.v1 import jobs_pb2, ranges_pb2, video_ranges_pb2, vision_pb2
 from zoofleet.worker.api.draining import unless_draining
-from zoofleet.worker.api.outbox import Outbox
+from zoofleet.worker.api.outbox import FileSender, Outbox
 from zoofleet.worker.api.video_file import VideoFiles
 from zoofleet.worker.api.video_ranges.failures import check_final
-from zoofleet.worker.api.video_segment import Segments, SendFile
+from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.runtime.cache.model_cache import Residency
@@ -116,7 +115,7 @@ class Analysis:
                 size = item.ByteSize()
                 yield item, item_too_large(size, limit) if size > limit else failure
 
-    def _sender(self, number: int, place: int, item: vision_pb2.Item) -> SendFile | None:
+    def _sender(self, number: int, place: int, item: vision_pb2.Item) -> FileSender | None:
         request, job = self._request, self._request.job
         if not (request.accepts_attachments and job.tasks[place].HasField("estimate_flow")):
             return None
@@ -127,7 +126,7 @@ class Analysis:
             crc32 = frame.attachment.crc32 if job.output.format == jobs_pb2.Output.FORMAT_DELTA else None
             return file_path(pattern, unique, frame_name(video, int(frame.item_id)), crc32)
 
-        return partial(self._outbox.send_file, path_of)
+        return FileSender(self._outbox, path_of)
 
     async def _run(
         self,

@@ -146,15 +146,6 @@ def flow_in(file: bytes | Path, proto: vision_pb2.Flow) -> Flow:
     return Flow._of_encoded(_Encoded(proto.width, proto.height, encoding, data, speed, path))
 
 
-def encode_apart(outcome: Flow, encoding: vision_pb2.FlowEncoding.ValueType) -> tuple[vision_pb2.Flow, bytes]:
-    """Return a flow's message without its data, and its file."""
-    _, height, width = outcome.flow.shape
-    data = FLOW_ENCODERS[encoding](outcome.flow)
-    rounded = _Encoded(width, height, encoding, data).decode()
-    message = vision_pb2.Flow(width=width, height=height, encoding=encoding, mean_speed=_mean_speed(rounded))
-    return message, data if encoding in FILE_ENCODINGS else flows.encode_flo(rounded)
-
-
 def stored_path(outcome: object) -> Path | None:
     """Return the path of a flow that is a file already."""
     return outcome._encoded.path if isinstance(outcome, Flow) and outcome._encoded else None

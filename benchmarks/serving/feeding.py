@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack, chdir, suppress
 from fractions import Fraction
-from itertools import cycle, islice
+from itertools import cycle, islice, product
 from pathlib import Path
 from typing import Any, Final
 
@@ -45,6 +45,8 @@ VIDEOS: Final = {"1080p": ("1920x1080", "4M"), "540p": ("960x540", "1M"), "256p"
 IMAGES_PER_FRAME: Final = 8
 IMAGES_PER_CLIP: Final = 100
 CLIP_FRAMES: Final = 250
+MAX_FILE_FRAMES: Final = 250
+"""In version 0.6, the flows of a longer file bring Redis down."""
 
 RESNET: Final = ("--model", "resnet50@random")
 PARQUET: Final = ("--output-format", "parquet")
@@ -129,9 +131,9 @@ class Cluster:
             "objects": ("--manifest", f"{inputs}/objects.txt", "--output-uri"),
             "urls": ("--manifest", f"{inputs}/urls.txt", "--output-uri"),
             "folder": (f"{inputs}/files", "--out"),
-            "job": ("--manifest", f"{inputs}/{video_of(row)}.mp4", "--output-uri"),
-            "file": (f"{inputs}/{video_of(row)}.mp4", "--out"),
-            "stream": (f"{inputs}/{video_of(row)}.mp4", "--out"),
+            "job": ("--manifest", f"{inputs}/{row}.mp4", "--output-uri"),
+            "file": (f"{inputs}/{row}.mp4", "--out"),
+            "stream": (f"{inputs}/{row}.mp4", "--out"),
             "clips": (f"{inputs}/clips", "--out"),
         }
         kind = row.partition("-")[0]
@@ -173,18 +175,19 @@ def video_of(row: str) -> str | None:
     return next((name for name in VIDEOS if name in row), None)
 
 
-def frames_of(count: int) -> int:
-    return max(count // IMAGES_PER_FRAME, 2)
+def frames_of(row: str, count: int) -> int:
+    frames = CLIP_FRAMES if row.startswith("clips") else max(count // IMAGES_PER_FRAME, 2)
+    return min(frames, MAX_FILE_FRAMES) if row.startswith("file") else frames
 
 
 def results_of(row: str, count: int) -> int:
     if row.startswith("clips"):
         return max(count // IMAGES_PER_CLIP, 1)
-    return frames_of(count) - row.endswith("flows") if video_of(row) else count
+    return frames_of(row, count) - row.endswith("flows") if video_of(row) else count
 
 
-def write_video(name: str, lengths: dict[str, int]) -> None:
-    """Write a video of `VIDEOS` to each folder, with so many frames. It repeats two seconds."""
+def encode_video(name: str) -> None:
+    """Write two seconds of a video of `VIDEOS`."""
     size, bit_rate = VIDEOS[name]
     with av.open(f"testsrc2=s={size}:r=25:d=2", format="lavfi") as source, av.open(f"{name}.mp4", "w") as target:
         stream = target.add_stream("libx264", 25, {"preset": "veryfast", "bf": "0", "b": bit_rate})
@@ -193,30 +196,31 @@ def write_video(name: str, lengths: dict[str, int]) -> None:
             frame.pict_type = av.video.frame.PictureType.NONE
             target.mux(stream.encode(frame))
         target.mux(stream.encode())
-    for folder, length in lengths.items():
-        with av.open(f"{name}.mp4") as source, av.open(f"{folder}/{name}.mp4", "w") as target:
-            stream = target.add_stream_from_template(source.streams.video[0])
-            packets = [packet for packet in source.demux() if packet.size]
-            for number, original in enumerate(islice(cycle(packets), length)):
-                packet = av.Packet(bytes(original))
-                packet.stream, packet.is_keyframe = stream, original.is_keyframe
-                packet.pts, packet.dts, packet.duration, packet.time_base = number, number, 1, Fraction(1, 25)
-                target.mux(packet)
+
+
+def repeat_video(name: str, path: str, frames: int) -> None:
+    """Repeat the packets of an encoded video up to a number of frames."""
+    with av.open(f"{name}.mp4") as source, av.open(path, "w") as target:
+        stream = target.add_stream_from_template(source.streams.video[0])
+        packets = [packet for packet in source.demux() if packet.size]
+        for number, original in enumerate(islice(cycle(packets), frames)):
+            packet = av.Packet(bytes(original))
+            packet.stream, packet.is_keyframe = stream, original.is_keyframe
+            packet.pts, packet.dts, packet.duration, packet.time_base = number, number, 1, Fraction(1, 25)
+            target.mux(packet)
 
 
 def write_videos(rows: Sequence[str], counts: dict[str, int]) -> None:
     """Write the videos and clips that some rows need to each folder."""
-    for row in {video_of(row): row for row in rows}.values():
-        if (name := video_of(row)) is None:
-            continue
-        if not row.startswith("clips"):
-            write_video(name, {folder: frames_of(count) for folder, count in counts.items()})
-            continue
-        write_video(name, dict.fromkeys(counts, CLIP_FRAMES))
-        for folder, count in counts.items():
+    names = {row: name for row in rows if (name := video_of(row))}
+    for name in set(names.values()):
+        encode_video(name)
+    for (row, name), (folder, count) in product(names.items(), counts.items()):
+        repeat_video(name, f"{folder}/{row}.mp4", frames_of(row, count))
+        if row.startswith("clips"):
             Path(folder, "clips").mkdir()
             for number in range(results_of(row, count)):
-                os.link(f"{folder}/{name}.mp4", f"{folder}/clips/{number}.mp4")
+                os.link(f"{folder}/{row}.mp4", f"{folder}/clips/{number}.mp4")
 
 
 def write_inputs(folder: Path, photos: Sequence[Path], count: int) -> None:

@@ -25,6 +25,7 @@ from zoofleet._values.result_batch import ResultBatch
 from zoofleet._wire import kinds
 from zoofleet._wire.parts import split
 from zoofleet._wire.sources import task_digest
+from zoofleet._wire.splice import map_field
 from zoofleet._wire.status import from_status
 from zoofleet.errors import AbortedError, DeferredError, FailedPreconditionError, UnavailableError, ZoofleetError
 from zoofleet.v1 import ranges_pb2, vision_pb2
@@ -333,13 +334,13 @@ class RangeCall:
         errors = [error for at, each in batch.errors.items() if at not in batch.requeued for error in each]
         step.item_count, step.error_count = len(batch.items) - len(batch.requeued), len(errors)
         step.latest_error = errors[-1] if errors else b""
+        files: dict[str, bytes] = {}
         if results and (len(results) >= request.min_part_results or 8 * batch.size >= request.max_part_bytes):
             step.part, files = encode_range_part(request.job, f"{request.stage}-{number}", results)
             step.sha256 = hashlib.sha256(step.part).hexdigest()
-            step.files.update(files)
         if results and (request.keeps_results or not step.part):
             step.results = pack_results(serialized(results))
-        return step.SerializeToString()
+        return b"".join((step.SerializeToString(), *map_field(ranges_pb2.RangeStep.FILES_FIELD_NUMBER, files)))
 
     async def _write(self, response: ranges_pb2.RunRangeResponse) -> None:
         async with self._writing:  # gRPC takes one message of a call at a time

@@ -26,6 +26,9 @@ _IDLE_RIVALS: Final = 64
 _STEADY_BATCHES: Final = 8
 """Bulk batches of one shape that may run in a row while other shapes of the model wait."""
 
+_MIXED_ITEMS: Final = 128
+"""Bulk items of different shapes for which an idle device waits. It then runs them without waiting again."""
+
 _LARGE_BATCH: Final = 16
 _BATCHES_AFTER_CALL: Final = 32
 """The smallest maximum batch size that is reduced beside calls, and for how many batches after the last one."""
@@ -218,15 +221,17 @@ class Turns:
         self._groups: dict[tuple[bool, str], _FairTurns[Group]] = {}
         self._queues: dict[tuple[bool, Group], deque[Entry]] = {}
         self._count = 0
+        self._is_refilling = True
+        """Whether nothing has been taken since no items waited."""
 
     def __bool__(self) -> bool:
         return bool(self._traffic)
 
     @property
     def is_partial_bulk(self) -> bool:
-        """Whether all that waits is one batch of bulk items that is not full."""
+        """Whether all that waits is bulk, and too little to fill a batch of one shape, or several of mixed shapes."""
         if len(self._queues) != 1:
-            return False
+            return self._is_refilling and 0 < self._count < _MIXED_ITEMS and not self._models[False]
         (((bulk, _), queue),) = self._queues.items()
         return bulk and len(queue) < self._full(queue[0])
 
@@ -321,3 +326,4 @@ class Turns:
                 self._models[bulk].leave(group[0])
             if not self._models[bulk]:
                 self._traffic.leave(bulk)
+        self._is_refilling = not self._count

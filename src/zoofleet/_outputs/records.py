@@ -24,6 +24,10 @@ from zoofleet.v1 import vision_pb2
 TYPES_KEY: Final = "_types"
 """In a JSON record, the `json_hint` of each pass-through value that has one."""
 
+_SUFFIX: Final = re.compile(r"\.\w{1,5}$")
+_NOT_NAME: Final = re.compile(r"[^\w.-]+")
+_NOT_ASCII_NAME: Final = re.compile(_NOT_NAME.pattern, re.ASCII)
+
 RESERVED_KEYS: Final = frozenset(
     "item model model_name error source source_version task_digest by_source task duration embedding masks areas "  # noqa: SIM905
     "keypoints keypoint_scores keypoint_names crop_model crop_labels crop_categories crop_scores crop_embeddings "
@@ -210,6 +214,6 @@ def harmless_name(item_id: str, *, ascii_only: bool = True) -> str:
         item_id: the id.
         ascii_only: whether to replace the letters of other scripts too.
     """
-    stem = re.sub(r"\.\w{1,5}$", "", item_id)
-    name = re.sub(r"[^\w.-]+", "_", stem, flags=re.ASCII if ascii_only else re.UNICODE).strip("._")
+    stem = _SUFFIX.sub("", item_id)
+    name = (_NOT_ASCII_NAME if ascii_only else _NOT_NAME).sub("_", stem).strip("._")
     return name.encode()[-100:].decode(errors="ignore") or "item"

@@ -350,6 +350,7 @@ class _Reader(io.RawIOBase):
     def __init__(self, uri: str, file: BinaryIO) -> None:
         self._uri = uri
         self.file = file
+        self._raw = file if isinstance(file, io.RawIOBase) else None
 
     def readable(self) -> bool:
         return True
@@ -363,8 +364,8 @@ class _Reader(io.RawIOBase):
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
         progress()
         try:
-            if isinstance(self.file, io.RawIOBase):  # it needs no copy
-                return self.file.readinto(buffer) or 0
+            if self._raw is not None:  # it needs no copy
+                return self._raw.readinto(buffer) or 0
             data = self.file.read(len(buffer))
         except Exception as error:  # noqa: BLE001 - as in `_errors`, which is too slow for each image
             raise _translated(self._uri, error) from None

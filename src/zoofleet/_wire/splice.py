@@ -6,7 +6,7 @@ repeated the last one counts (https://protobuf.dev/programming-guides/encoding).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ __all__ = [
     "bytes_field",
     "field_header",
     "find_field",
+    "map_field",
     "number_field",
     "passing_bytes",
     "splice",
@@ -58,6 +59,14 @@ def bytes_field(number: int, data: bytes) -> bytes:
 def field_header(number: int, size: int) -> bytes:
     """Return what precedes the bytes in `bytes_field`."""
     return _tag(number) + _varint(size)
+
+
+def map_field(number: int, entries: Mapping[str, bytes]) -> Iterator[bytes]:
+    """Yield the pieces of a `map<string, bytes>` field, without copying its values."""
+    for key, value in entries.items():
+        start = string_field(1, key) + field_header(2, len(value))
+        yield field_header(number, len(start) + len(value)) + start
+        yield value
 
 
 def views_of(data: memoryview) -> dict[int, Any]:

@@ -10,9 +10,18 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
 
+import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
+
+
+def new_buffer(nbytes: int, *, pin_memory: bool) -> Tensor:
+    """Return uninitialized memory for the inputs of a run, uint8 (nbytes,)."""
+    if pin_memory:
+        return torch.empty(nbytes, dtype=torch.uint8, pin_memory=True)
+    # torch aligns its memory, and glibc before 2.38 does not reuse a freed aligned block for another of equal size.
+    return torch.from_numpy(np.empty(nbytes, np.uint8))
 
 
 class BufferedImage(Sequence[Tensor]):

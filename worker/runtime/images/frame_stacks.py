@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import torch
-
 from zoofleet.models.ops._batches import FILTERS, ResizeJobs, Resizing
-from zoofleet.worker.runtime.device.stacks import BufferedImage
+from zoofleet.worker.runtime.device.stacks import BufferedImage, new_buffer
 from zoofleet.worker.runtime.images.yuv import resized_stack_from_yuv
 from zoofleet.worker.video.frame_stack import FrameStack
 
@@ -25,7 +23,7 @@ def resize_frames(
         pixels, rows, steps = resized, range(len(rows)), steps._replace(filter=FILTERS["bilinear"])
     _, height, width, _ = pixels.shape
     frame_bytes, input_bytes = 3 * height * width, 3 * steps.height * steps.width
-    buffer = torch.empty(len(rows) * input_bytes, dtype=torch.uint8, pin_memory=pin_memory)
+    buffer = new_buffer(len(rows) * input_bytes, pin_memory=pin_memory)
     jobs = [(row * frame_bytes, at * input_bytes, height, width, 1, *steps) for at, row in enumerate(rows)]
     ResizeJobs(jobs, pixels.reshape(-1), buffer).run(0, len(jobs))
     return [BufferedImage(buffer, at * input_bytes, (steps.height, steps.width)) for at in range(len(rows))]

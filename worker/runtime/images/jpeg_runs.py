@@ -12,11 +12,10 @@ from typing import Final
 
 import numpy as np
 import simplejpeg
-import torch
 
 from zoofleet._media.image.reduction import reduction_factor
 from zoofleet.models.ops._batches import ResizeJobs, Resizing
-from zoofleet.worker.runtime.device.stacks import BufferedImage
+from zoofleet.worker.runtime.device.stacks import BufferedImage, new_buffer
 
 Size = tuple[int, int]
 
@@ -69,7 +68,7 @@ def decode_run(
     ordered = [layouts[index] for index in order]
     *targets, total = accumulate([3 * sizes[index][0] * sizes[index][1] for index in order], initial=0)
     sources, scratch_bytes = _scratch_offsets(ordered)
-    scratch, buffer = np.empty(scratch_bytes, np.uint8), torch.empty(total, dtype=torch.uint8, pin_memory=pin_memory)
+    scratch, buffer = np.empty(scratch_bytes, np.uint8), new_buffer(total, pin_memory=pin_memory)
     jobs = [
         (source, target, *layout.decoded, layout.orientation, *layout.resizing)
         for source, target, layout in zip(sources, targets, ordered, strict=True)

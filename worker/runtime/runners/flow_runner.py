@@ -157,4 +157,4 @@ class FlowRunner(Runner[_FlowOptions]):
     def finish(self, prepared: Prepared, raw: Raw, options: _FlowOptions) -> Outcome:
         """Crop the padding off a flow."""
         height, width = prepared.image_size
-        return Flow(raw["flow"][:, :height, :width].numpy())
+        return Flow(raw["flow"].numpy()[:, :height, :width])

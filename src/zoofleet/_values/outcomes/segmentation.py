@@ -13,7 +13,7 @@ from zoofleet._catalog.labels import has_background
 from zoofleet._media.drawing import render
 from zoofleet._media.label_maps import EncodedMap, count_pixels
 from zoofleet._values.outcomes.base import Lazy, Legend, OutcomeKind, UInt8, categories_of, sampled
-from zoofleet._wire.splice import bytes_field
+from zoofleet._wire.splice import field_header
 from zoofleet.v1 import vision_pb2
 
 
@@ -88,9 +88,14 @@ class LabelMapBatch:
 
     def fields(self) -> list[bytes]:
         """Return each outcome as a serialized field of `Result`."""
-        names = vision_pb2.Segmentation(categories=self.names).SerializeToString()
-        number = vision_pb2.Result.SEGMENTATION_FIELD_NUMBER
-        return [bytes_field(number, _message(each, ()).SerializeToString() + names) for each in self.maps]
+        names, fields = vision_pb2.Segmentation(categories=self.names).SerializeToString(), []
+        for each in self.maps:  # protobuf would copy each file twice more
+            sizes = vision_pb2.Segmentation(width=each.width, height=each.height, pixel_counts=each.pixel_counts)
+            file_header = field_header(vision_pb2.Segmentation.LABEL_MAP_FIELD_NUMBER, len(each.png))
+            parts = sizes.SerializeToString(), names, file_header, each.png
+            header = field_header(vision_pb2.Result.SEGMENTATION_FIELD_NUMBER, sum(map(len, parts)))
+            fields.append(b"".join((header, *parts)))
+        return fields
 
     def columns(self) -> dict[str, Any]:
         """Return the values of the outcomes' records as `pyarrow` arrays of length N, by key."""

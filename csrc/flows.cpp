@@ -1,4 +1,4 @@
-// Optical flow to the values of its .flo or .npy file, and to each pixel's speed, in one pass.
+// Optical flow to the values of its file, and to each pixel's speed, in one pass.
 
 #include <algorithm>
 #include <cmath>
@@ -44,10 +44,10 @@ ZOOFLEET_INLINE uint16_t half_bits(float value) {
 // As hypotf computes it.
 ZOOFLEET_INLINE float speed(double x, double y) { return static_cast<float>(std::sqrt(x * x + y * y)); }
 
-ZOOFLEET_CLONES void row_to_floats(const float* xs, const float* ys, int64_t width, bool rounds,
-                                   float* __restrict values, float* __restrict speeds) {
+ZOOFLEET_CLONES void row_to_floats(const float* xs, const float* ys, int64_t width, float* __restrict values,
+                                   float* __restrict speeds) {
     for (int64_t at = 0; at < width; ++at) {
-        const float x = rounds ? rounded(xs[at]) : xs[at], y = rounds ? rounded(ys[at]) : ys[at];
+        const float x = xs[at], y = ys[at];
         values[2 * at] = x;
         values[2 * at + 1] = y;
         speeds[at] = speed(x, y);
@@ -68,19 +68,16 @@ ZOOFLEET_CLONES void row_to_halves(const float* xs, const float* ys, int64_t wid
 }  // namespace zoofleet
 
 int32_t zoofleet_encode_flow(const float* flow, int64_t height, int64_t width, int64_t plane_stride,
-                             int64_t row_stride, int32_t format, void* values, float* speeds) {
-    if (height < 0 || width < 0 || format < ZOOFLEET_FLOW_FLOATS || format > ZOOFLEET_FLOW_HALVES) {
-        return ZOOFLEET_INVALID_ARGUMENT;
-    }
+                             int64_t row_stride, int32_t as_halves, void* values, float* speeds) {
+    if (height < 0 || width < 0) return ZOOFLEET_INVALID_ARGUMENT;
     for (int64_t row = 0; row < height; ++row) {
         const float *xs = flow + row * row_stride, *ys = xs + plane_stride;
         const int64_t first = row * width;
-        if (format == ZOOFLEET_FLOW_HALVES) {
+        if (as_halves) {
             zoofleet::row_to_halves(xs, ys, width, static_cast<uint16_t*>(values) + 2 * first,
                                     speeds + first);
         } else {
-            zoofleet::row_to_floats(xs, ys, width, format == ZOOFLEET_FLOW_ROUNDED_FLOATS,
-                                    static_cast<float*>(values) + 2 * first, speeds + first);
+            zoofleet::row_to_floats(xs, ys, width, static_cast<float*>(values) + 2 * first, speeds + first);
         }
     }
     return ZOOFLEET_OK;

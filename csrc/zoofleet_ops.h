@@ -280,13 +280,10 @@ ZOOFLEET_API int32_t zoofleet_compress_label_maps(const uint8_t* labels, int64_t
                                                   int64_t* class_counts, uint8_t* data, int64_t capacity,
                                                   int64_t* offsets);
 
-// The values of a flow's file: exact floats, floats that equal the nearest finite halves, or those halves.
-enum zoofleet_flow_format { ZOOFLEET_FLOW_FLOATS, ZOOFLEET_FLOW_ROUNDED_FLOATS, ZOOFLEET_FLOW_HALVES };
-
 // Interleaves a flow (2, height, width) into values (height, width, 2), and writes their lengths to speeds
-// (height, width). The strides are in floats.
+// (height, width). The values are floats, or the nearest finite halves. The strides are in floats.
 ZOOFLEET_API int32_t zoofleet_encode_flow(const float* flow, int64_t height, int64_t width,
-                                          int64_t plane_stride, int64_t row_stride, int32_t format,
+                                          int64_t plane_stride, int64_t row_stride, int32_t as_halves,
                                           void* values, float* speeds);
 
 // Reads the headers of `count` untrusted files. A file that is not an ordinary JPEG gets the height 0.

@@ -8,7 +8,6 @@ from __future__ import annotations
 import ctypes
 from array import array
 from collections.abc import Callable, Sequence
-from enum import IntEnum
 from itertools import chain, pairwise
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -17,7 +16,6 @@ import numpy.typing as npt
 import torch
 
 from zoofleet._media.buffers import new_bytes
-from zoofleet._media.flows import flo_header, npy_header
 from zoofleet._media.label_maps import EncodedMap
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import _library
@@ -38,15 +36,6 @@ class Masks(NamedTuple):
 
     rles: npt.NDArray[np.object_]
     areas: npt.NDArray[np.int64]
-
-
-class FlowFile(IntEnum):
-    """The files of flows, numbered as `zoofleet_flow_format`."""
-
-    FLO = 0
-    ROUNDED_FLO = 1
-    """A `.flo` file with the values of the `.npy` file."""
-    NPY = 2
 
 
 def paste_batch(masks: _Array, boxes: _Array, sizes: _Array) -> Masks:
@@ -94,18 +83,17 @@ def encode_label_maps(labels: npt.NDArray[np.uint8], maps: Sequence[tuple[int, i
     ]
 
 
-def encode_flow(flow: npt.NDArray[np.float32], kind: FlowFile) -> tuple[bytes, float]:
-    """Return the file of a flow (2, H, W), as `_media.flows` encodes it, and the mean speed of its values in pixels."""
+def encode_flow(flow: npt.NDArray[np.float32], header: bytes, *, as_halves: bool) -> tuple[bytes, float]:
+    """Return a header followed by a flow (2, H, W) as floats or finite halves (H, W, 2), and their mean speed."""
     _, height, width = flow.shape
     if flow.dtype != np.float32 or flow.strides[2] != flow.itemsize:
         flow = np.ascontiguousarray(flow, np.float32)
-    header, value_bytes = (npy_header(width, height), 2) if kind is FlowFile.NPY else (flo_header(width, height), 4)
-    file, values = new_bytes(header, 2 * height * width * value_bytes)
+    file, values = new_bytes(header, flow.size * (2 if as_halves else 4))
     speeds = np.empty((height, width), np.float32)
     layout = height, width, flow.strides[0] // flow.itemsize, flow.strides[1] // flow.itemsize
     outputs = values.ctypes.data, speeds.ctypes.data
-    _library.check(_library.cpu.zoofleet_encode_flow(flow.ctypes.data, *layout, kind, *outputs))
-    return file, float(speeds.mean())
+    _library.check(_library.cpu.zoofleet_encode_flow(flow.ctypes.data, *layout, as_halves, *outputs))
+    return file, float(np.float32(float(np.add.reduce(speeds, None)) / speeds.size))  # as `mean`, which is slower
 
 
 def _zeros(count: int) -> array[int]:

@@ -4,38 +4,62 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Final
 
-from zoofleet._values.attachments import FileJoiner, FilePart
+from zoofleet._values.attachments import FileJoiner, FilePart, Files
 
-_WRITES: Final = 16
-_BYTES: Final = 16 * 1024 * 1024
-"""The files that are being written, or their bytes, above which the call is not read, so that the worker waits."""
+_GROUP_FILES: Final = 16
+_GROUP_BYTES: Final = 12 * 1024 * 1024
+_GROUP_SECONDS: Final = 0.25
+"""Files are written in groups, because handing one to a thread takes the GIL about as long as receiving it."""
+
+_WRITES: Final = 1
+"""The groups that are being written, above which the call is not read, so that the worker waits."""
 
 
 class Inbox:
-    """Passes the name and blocks of each file to `write`, a few at a time. Its methods raise what that raises."""
+    """Passes groups of files to `write`. Its methods raise what that raises."""
 
-    def __init__(self, write: Callable[[str, Sequence[memoryview]], Awaitable[None]]) -> None:
+    def __init__(self, write: Callable[[Files], Awaitable[None]]) -> None:
         self._write = write
         self._joiner = FileJoiner()
-        self._writing: deque[tuple[asyncio.Future[None], int]] = deque()
+        self._group: dict[str, list[memoryview]] = {}
+        self._group_bytes = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._writing: deque[asyncio.Future[None]] = deque()
 
     async def add(self, part: FilePart) -> None:
         """Take the next part of a file."""
         if blocks := self._joiner.add(part):
-            self._writing.append((asyncio.ensure_future(self._write(part.name, blocks)), sum(map(len, blocks))))
-        while len(self._writing) > _WRITES or sum(size for _, size in self._writing) > _BYTES:
-            await self._writing.popleft()[0]
+            self._group[part.name] = blocks
+            self._group_bytes += sum(map(len, blocks))
+            if len(self._group) >= _GROUP_FILES or self._group_bytes >= _GROUP_BYTES:
+                self._start()
+            elif self._timer is None:
+                self._timer = asyncio.get_running_loop().call_later(_GROUP_SECONDS, self._start)
+        while len(self._writing) > _WRITES:
+            await self._writing.popleft()
 
     async def flush(self) -> None:
         """Wait until all files are stored. Only then may a result refer to them."""
+        self._start()
         while self._writing:
-            await self._writing.popleft()[0]
+            await self._writing.popleft()
 
     def close(self) -> None:
         """Abandon the remaining files."""
-        for write, _ in self._writing:
+        self._take_group()
+        for write in self._writing:
             if not write.cancel() and not write.cancelled():
                 write.exception()  # or asyncio would log it
+
+    def _start(self) -> None:
+        if group := self._take_group():
+            self._writing.append(asyncio.ensure_future(self._write(group)))
+
+    def _take_group(self) -> Files:
+        if self._timer is not None:
+            self._timer.cancel()
+        group, self._group, self._group_bytes, self._timer = self._group, {}, 0, None
+        return group

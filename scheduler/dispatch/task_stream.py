@@ -23,7 +23,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._inputs.retries import is_throttled, retry_after, server_wait
 from zoofleet._inputs.staged import label_result, short_status
 from zoofleet._serving.faults import fault
-from zoofleet._values.attachments import FilePart, deserializer, is_dense
+from zoofleet._values.attachments import FilePart, Files, deserializer, is_dense
 from zoofleet._values.segment_items import mark_last_result
 from zoofleet._values.verdict import errors_of, row_count_of
 from zoofleet._wire.backoff import backoff
@@ -390,17 +390,18 @@ class TaskStream:
         self._writer.cancel()
         self._on_end(self, end)
 
-    async def _store(self, name: str, blocks: Sequence[memoryview]) -> None:
-        """Write an attachment to the blob store, retrying for as long as its chunk is wanted."""
+    async def _store(self, files: Files) -> None:
+        """Write attachments to the blob store, retrying for as long as their chunks are wanted."""
         pauses = backoff(0.2, 10.0)
-        for lease in [each.lease for each in self.chunks.values() if is_blob_name(name, prefix_of(each.lease))]:
-            while lease.token in self.chunks:
+        for lease in [chunk.lease for chunk in self.chunks.values()]:
+            own = {name: blocks for name, blocks in files.items() if is_blob_name(name, prefix_of(lease))}
+            while own and lease.token in self.chunks:
                 try:
-                    return await self._attachments.write(lease.job_id, name, blocks)
+                    await self._attachments.write(lease.job_id, own)
+                    break
                 except ZoofleetError as error:
                     _log.warning("results of jobs/%s are waiting for the blob store: %s", lease.job_id, error)
                     await asyncio.sleep(next(pauses))
-        return None
 
     def _settle(self, results: Sequence[tuple[str, vision_pb2.Result | ItemTooLargeError]]) -> None:
         """Give a message's results to their chunks."""

@@ -7,7 +7,6 @@ in the output's folder, and the range waits in Redis without a lease.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -17,8 +16,7 @@ import grpc.aio
 
 from zoofleet import errors
 from zoofleet._inputs.retries import is_throttled, retry_after, server_wait
-from zoofleet._media.buffers import joined
-from zoofleet._values.attachments import deserializer
+from zoofleet._values.attachments import Files, deserializer
 from zoofleet._wire.levels import ATTACHED_RESULTS
 from zoofleet._wire.limits import SEGMENT_FRAMES
 from zoofleet._wire.parts import split
@@ -148,7 +146,7 @@ class VideoRangeRun(LeasedRange):
             response_deserializer=deserializer(ranges_pb2.RunVideoRangeResponse),
         )
         parts = [ranges_pb2.RunVideoRangeRequest(part=part) for part in split("", request.SerializeToString())]
-        call, inbox = run(iter(parts), metadata=self._metadata()), Inbox(partial(self._write_file, job, request.stage))
+        call, inbox = run(iter(parts), metadata=self._metadata()), Inbox(partial(self._write_files, job, request.stage))
         self._chunk.sent = True
         try:
             step = await self._receive(call, held, inbox)
@@ -158,9 +156,10 @@ class VideoRangeRun(LeasedRange):
             call.cancel()
             inbox.close()
 
-    async def _write_file(self, job: JobRecord, stage: str, name: str, blocks: Sequence[memoryview]) -> None:
-        check_name(name, stage)
-        await self._staged(job, lambda staging: staging.write_file(name, joined(b"", blocks)))
+    async def _write_files(self, job: JobRecord, stage: str, files: Files) -> None:
+        for name in files:
+            check_name(name, stage)
+        await self._staged(job, lambda staging: staging.write_attachments(files))
 
     async def _retry(self, failed: vision_pb2.Result) -> bool:
         """End the lease so that the range runs again later. Return False if it has no retries left."""

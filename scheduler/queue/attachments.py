@@ -4,21 +4,41 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
+from zoofleet._media.flows import pack_flo
 from zoofleet._storage.storage import Storage
-from zoofleet._values.attachments import attachments_of, detach, is_intact, is_large, leaves_of, messages_of, reattach
+from zoofleet._values.attachments import (
+    Files,
+    attachments_of,
+    detach,
+    is_intact,
+    is_large,
+    leaves_of,
+    messages_of,
+    reattach,
+)
 from zoofleet._values.results import Load
 from zoofleet._wire.names import job_name
-from zoofleet.errors import DataLossError, ItemTooLargeError, NotFoundError, UnavailableError, ZoofleetError
+from zoofleet.errors import (
+    DataLossError,
+    InvalidMediaError,
+    ItemTooLargeError,
+    NotFoundError,
+    UnavailableError,
+    ZoofleetError,
+)
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.records import JobRecord, Lease, ReadyResult
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import vision_pb2
+
+_T = TypeVar("_T")
 
 _LOAD_SECONDS: Final = 120.0
 
@@ -39,11 +59,10 @@ def is_output_name(name: str, prefix: str) -> bool:
     return found is not None and found[1].startswith(f"{prefix}-")
 
 
-def _checked(job: JobRecord, attachment: vision_pb2.Attachment, file: bytes) -> bytes:
-    if not file or not is_intact(attachment, file):
-        name = attachment.name[:200]
-        raise DataLossError(f"the file {name!r} of {job_name(job.job_id)} is lost or damaged; rerun the job")
-    return file
+def _read_output(storage: Storage, uri: str, size: int) -> bytes:
+    """Return the attachment of `size` bytes that has become a file of an output."""
+    file = storage.read(uri, 2 * size)
+    return file if len(file) == size else pack_flo(file)
 
 
 class Attachments:
@@ -54,9 +73,9 @@ class Attachments:
         self._blobs = blobs
         self._outputs = Storage(config.output_prefixes)
 
-    async def write(self, job_id: str, name: str, blocks: Sequence[bytes | memoryview]) -> None:
-        """Write one to the blob store. Unless a result refers to it, it stays for as long as its job."""
-        await self._blobs.put_attachment(job_id, name, blocks)
+    async def write(self, job_id: str, files: Files) -> None:
+        """Write some to the blob store. Unless a result refers to one, it stays for as long as its job."""
+        await self._blobs.put_attachments(job_id, files)
 
     async def detached(self, lease: Lease, ready: ReadyResult) -> ReadyResult:
         """Move the large flows and label maps that a result still contains to the blob store, and set its `files`."""
@@ -65,7 +84,7 @@ class Attachments:
             for number, leaf in enumerate(filter(is_large, leaves_of(result))):
                 file = await asyncio.to_thread(detach, leaf)
                 leaf.attachment.name = f"{prefix_of(lease)}-item-{ready.index}-{number}"
-                await self.write(lease.job_id, leaf.attachment.name, [file])
+                await self.write(lease.job_id, {leaf.attachment.name: [memoryview(file)]})
         except ZoofleetError:  # like other results, it then stays in Redis
             result.ParseFromString(ready.data)
         if not (found := [each for each in attachments_of(result) if is_blob_name(each.name, prefix_of(lease))]):
@@ -80,26 +99,31 @@ class Attachments:
             DataLossError: it is missing or damaged.
             UnavailableError: its store cannot be read now.
         """
-        return await asyncio.to_thread(_checked, job, attachment, await self._read(job, attachment))
+        return await self._read(job, attachment, bytes)
 
     async def responses(self, job: JobRecord, attachment: vision_pb2.Attachment) -> list[bytes]:
         """Return the serialized responses that carry an attachment's file. Raises as `read` does."""
-        file = await self._read(job, attachment)
-        return await asyncio.to_thread(lambda: messages_of(attachment.name, _checked(job, attachment, file)))
+        return await self._read(job, attachment, partial(messages_of, attachment.name))
 
-    async def _read(self, job: JobRecord, attachment: vision_pb2.Attachment) -> bytes:
-        """Return the unchecked file, or no bytes if it is missing."""
-        name, size, file = attachment.name, attachment.size_bytes, b""
+    async def _read(self, job: JobRecord, attachment: vision_pb2.Attachment, use: Callable[[bytes], _T]) -> _T:
+        """Return what `use` makes of an intact file, in a thread."""
+        name, size, found = attachment.name, attachment.size_bytes, None
+
+        def checked(file: bytes) -> _T | None:
+            return use(file) if is_intact(attachment, file) else None
+
         try:
-            with suppress(NotFoundError, ItemTooLargeError):
+            with suppress(NotFoundError, ItemTooLargeError, InvalidMediaError):
                 if is_blob_name(name, job.job_id):
-                    file = await self._blobs.get_attachment(job.job_id, name, size)
+                    found = await self._blobs.get_attachment(job.job_id, name, size, checked)
                 elif job.output is not None and is_output_name(name, job.job_id):
-                    storage = self._outputs.of(job.spec.tenant)
-                    file = await asyncio.to_thread(storage.read, f"{job.spec.output.uri}/{name}", size)
+                    storage, uri = self._outputs.of(job.spec.tenant), f"{job.spec.output.uri}/{name}"
+                    found = await asyncio.to_thread(lambda: checked(_read_output(storage, uri, size)))
         except ZoofleetError as error:
             raise UnavailableError(f"a file of {job_name(job.job_id)} cannot be read: {error}") from None
-        return file
+        if not found:
+            raise DataLossError(f"the file {name[:200]!r} of {job_name(job.job_id)} is lost or damaged; rerun the job")
+        return found
 
     def loader(self, job: JobRecord) -> Load:
         """Return `read` for other threads than the event loop's. It raises only UnavailableError."""

@@ -34,6 +34,7 @@ from urllib.parse import unquote
 from zoofleet._media.buffers import joined
 from zoofleet._storage.disk_space import check_reserve
 from zoofleet._storage.storage import Storage
+from zoofleet._values.attachments import Files
 from zoofleet.errors import (
     AbortedError,
     DataLossError,
@@ -239,15 +240,26 @@ class Blobs:
             raise DataLossError(f"the blob store has damaged results of jobs/{job_id}")
         return [StoredResult(position, result) for position, result in enumerate(_unpack(data), int(first))]
 
-    async def put_attachment(self, job_id: str, name: str, blocks: Sequence[bytes | memoryview]) -> None:
-        """Write the blocks of an attachment as one file."""
+    async def put_attachments(self, job_id: str, files: Files) -> None:
+        """Write attachments: to a disk in one thread, and to a bucket in parallel."""
         home = await self._open()
-        await self._run(lambda: self._put(home, f"results/{job_id}/{name}", joined(b"", blocks)))
+
+        def put(names: Sequence[str]) -> None:
+            for name in names:
+                self._put(home, f"results/{job_id}/{name}", joined(b"", files[name]))
+
+        groups = [list(files)] if home.startswith("file:") else [[name] for name in files]
+        await asyncio.gather(*(self._run(partial(put, names)) for names in groups))
         await self.check()
 
-    async def get_attachment(self, job_id: str, name: str, size: int) -> bytes:
-        """Return an attachment. Raises NotFoundError if it is missing, and ItemTooLargeError if it exceeds `size`."""
-        return await self._read(f"results/{job_id}/{name}", size)
+    async def get_attachment(self, job_id: str, name: str, size: int, use: Callable[[bytes], _T]) -> _T:
+        """Return what `use` makes of an attachment, in the thread that reads it.
+
+        Raises:
+            NotFoundError: it is missing.
+            ItemTooLargeError: it exceeds `size`.
+        """
+        return await self._read_with(f"results/{job_id}/{name}", size, use)
 
     async def put_weights(self, name: str, data: bytes) -> None:
         """Write a part of custom weights."""
@@ -321,13 +333,16 @@ class Blobs:
         return self._home
 
     async def _read(self, name: str, max_bytes: int) -> bytes:
+        return await self._read_with(name, max_bytes, bytes)
+
+    async def _read_with(self, name: str, max_bytes: int, use: Callable[[bytes], _T]) -> _T:
         home = await self._open()
         for _ in range(2):  # the disk may have been away at first, and be back when it is looked for
             with suppress(NotFoundError):
-                return await self._run(lambda: self._storage.read(f"{home}/{name}", max_bytes))
+                return await self._run(lambda: use(self._storage.read(f"{home}/{name}", max_bytes)))
             await self.join()  # Redis may have another folder, since it has lost its data
             if self._home != home:
-                return await self._read(name, max_bytes)
+                return await self._read_with(name, max_bytes, use)
             await self.check()
         raise NotFoundError(f"the blob store has no {name}")
 

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeVar
 
 from zoofleet._outputs.parts import TABLE_FILES, File, in_parallel
 from zoofleet._storage.storage import Storage
+from zoofleet._values.attachments import Files, unpacked
 from zoofleet.errors import DataLossError, NotFoundError
 from zoofleet.scheduler.queue.folder_marks import require_shared
 from zoofleet.scheduler.queue.records import JobRecord
@@ -67,9 +68,16 @@ class Staging:
         require_shared(self._storage, self._job)
         self._storage.write(self._prefix + stage + _FILES, f"{self._flows}/{stage}-*".encode())
 
-    def write_file(self, name: str, data: bytes) -> None:
-        """Store a label map or flow under its final name."""
-        self._storage.write(f"{self._folder}/{name}", data)
+    def write_attachments(self, files: Files) -> None:
+        """Store flows under their final names."""
+        with self._storage.writing(self._folder) as put:
+            if self._folder.startswith("file:"):
+                for name, blocks in files.items():
+                    put(name, unpacked(blocks))
+                return
+            with in_parallel(lambda file: put(file.name, file.data), self._folder) as write:
+                for name, blocks in files.items():
+                    write(File(name, unpacked(blocks)))
 
     def read(self, stage: str) -> bytes:
         """Return what `write` has stored; no bytes if it is gone."""

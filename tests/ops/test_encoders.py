@@ -96,9 +96,9 @@ def test_sanitizers_find_nothing(tmp_path, source, tests):
     emulated.assert_pass_sanitized(tmp_path, source, 3, __file__, "-k", f"{tests} and not sanitizers")
 
 
-@pytest.mark.parametrize("kind", _encoders.FlowFile)
+@pytest.mark.parametrize("as_halves", [False, True])
 @pytest.mark.parametrize("layout", ["dense", "cropped", "interleaved"])
-def test_flow_files_equal_those_of_numpy(kind, layout):
+def test_flow_files_equal_those_of_numpy(as_halves, layout):
     halves = np.arange(0x7C00, dtype=np.uint16).view(np.float16).astype(np.float32)
     ties = (halves + np.append(halves[1:], np.float32(65536))) / 2
     values = np.concatenate([halves, ties, np.nextafter(ties, 0), np.nextafter(ties, np.inf)])
@@ -107,17 +107,15 @@ def test_flow_files_equal_those_of_numpy(kind, layout):
         flow = flow[:, :-1, :-3]
     elif layout == "interleaved":
         flow = np.ascontiguousarray(flow.transpose(1, 2, 0)).transpose(2, 0, 1)
-    stored = flow if kind.name == "FLO" else flow.clip(-65504, 65504).astype(np.float16).astype(np.float32)
-    file, speed = _encoders.encode_flow(flow, kind)
-    assert file == (flows.encode_npy if kind.name == "NPY" else flows.encode_flo)(stored)
-    assert speed == np.hypot(*np.ascontiguousarray(stored)).mean()
+    stored = flow.clip(-65504, 65504).astype("<f2") if as_halves else flow
+    file, speed = _encoders.encode_flow(flow, b"head", as_halves=as_halves)
+    assert file == b"head" + stored.transpose(1, 2, 0).tobytes()
+    assert speed == np.hypot(*np.ascontiguousarray(stored, np.float32)).mean()
 
 
 def test_a_flow_keeps_nan_and_clips_infinity():
     flow = np.array([[[np.nan, np.inf, 1e30]], [[1, -np.inf, 1e-42]]], np.float32)
     expected = np.array([[[np.nan, 65504, 65504]], [[1, -65504, 0]]])
-    flo, speed = _encoders.encode_flow(flow, _encoders.FlowFile.ROUNDED_FLO)
-    npy, _ = _encoders.encode_flow(flow, _encoders.FlowFile.NPY)
-    np.testing.assert_array_equal(flows.decode_flo(flo), expected)
-    np.testing.assert_array_equal(flows.decode_float16(npy[-12:], 3, 1), expected)
+    halves, speed = _encoders.encode_flow(flow, b"", as_halves=True)
+    np.testing.assert_array_equal(flows.decode_float16(halves, 3, 1), expected)
     assert np.isnan(speed)

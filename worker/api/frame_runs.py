@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from zoofleet._media import flows
 from zoofleet._values.attachments import MIN_BYTES
 from zoofleet._values.outcomes.batch import Outcomes
 from zoofleet._values.outcomes.flow import Flow
@@ -16,7 +17,7 @@ from zoofleet._values.result_batch import success
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet.errors import ZoofleetError
-from zoofleet.models.ops._encoders import FlowFile, encode_flow
+from zoofleet.models.ops._encoders import encode_flow
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.outbox import FileSender
 from zoofleet.worker.api.vision_task import VisionTask
@@ -24,10 +25,10 @@ from zoofleet.worker.engine.items import Item
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.engine.work import AwaitedWork, Spec
 
-_FLOW_FILES: Final = {
-    vision_pb2.FLOW_ENCODING_FLOAT16: FlowFile.ROUNDED_FLO,
-    vision_pb2.FLOW_ENCODING_FLO: FlowFile.FLO,
-    vision_pb2.FLOW_ENCODING_NPY: FlowFile.NPY,
+_FLOW_HEADERS: Final = {
+    vision_pb2.FLOW_ENCODING_FLOAT16: flows.packed_header,
+    vision_pb2.FLOW_ENCODING_FLO: flows.flo_header,
+    vision_pb2.FLOW_ENCODING_NPY: flows.npy_header,
 }
 
 
@@ -97,11 +98,12 @@ class FrameRuns:
         self, item_id: str, arrived: float, outcome: Outcome | ZoofleetError, precision: Precision
     ) -> vision_pb2.Result:
         encoding = self._task.message.estimate_flow.flow_encoding
-        sender = self._sender if encoding in _FLOW_FILES else None
+        sender = self._sender if encoding in _FLOW_HEADERS else None
         if sender is None or not isinstance(outcome, Flow) or 2 * outcome.flow.size < MIN_BYTES:
             return self._task.result(item_id, arrived, outcome, precision)
-        file, speed = encode_flow(outcome.flow, _FLOW_FILES[encoding])
         _, height, width = outcome.flow.shape
+        header = _FLOW_HEADERS[encoding](width, height)
+        file, speed = encode_flow(outcome.flow, header, as_halves=encoding != vision_pb2.FLOW_ENCODING_FLO)
         result = success(self._task.message, precision.value)
         result.item_id = item_id
         result.flow.CopyFrom(vision_pb2.Flow(width=width, height=height, encoding=encoding, mean_speed=speed))

@@ -10,6 +10,7 @@ from typing import Any
 import grpc.aio
 
 from zoofleet._values.attachments import detach, is_large, messages_of
+from zoofleet.errors import UnavailableError
 from zoofleet.v1 import vision_pb2
 
 
@@ -41,11 +42,18 @@ class FileSender:
         return messages_of(result.attachment.name, file)
 
     async def send(self, result: vision_pb2.Result, detached: Sequence[bytes] = ()) -> None:
-        """Send what `detach` has returned for a result. Without that, detach its data first if they are large."""
+        """Send what `detach` has returned for a result. Without that, detach its data first if they are large.
+
+        Raises:
+            UnavailableError: the call has ended.
+        """
         if is_large(result):
             detached = await asyncio.to_thread(self.detach, result)
         if detached:
             # A cancelled segment must not leave half a file in a stream that others share.
             writing = asyncio.ensure_future(self.outbox.write(detached))
             writing.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may wait
-            await asyncio.shield(writing)
+            try:
+                await asyncio.shield(writing)
+            except grpc.aio.InternalError:  # gRPC is about to cancel the call
+                raise UnavailableError("the scheduler closed the call") from None

@@ -12,7 +12,7 @@ import grpc.aio
 from zoofleet._client.connection import responses, taken
 from zoofleet._client.retry import Backoff
 from zoofleet._outputs.downloads import Downloads
-from zoofleet._values.attachments import FileJoiner, FilePart, attachments_of, deserializer
+from zoofleet._values.attachments import FileJoiner, FilePart, deserializer
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.limits import MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner
@@ -64,7 +64,7 @@ class ResultReader:
                 if not (results := taken(joiner, response)):
                     continue
                 if downloads is not None:
-                    downloads.require(self._name, (each for result in results for each in attachments_of(result)))
+                    downloads.require(self._name, results)
                     if has_new_files:
                         downloads.advance(self._name, response.cursor)
                         await self._release(response.cursor)

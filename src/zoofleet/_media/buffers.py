@@ -25,6 +25,8 @@ def new_bytes(header: bytes, size: int) -> tuple[bytes, npt.NDArray[np.uint8]]:
 
 def joined(header: bytes, blocks: Sequence[bytes | memoryview]) -> bytes:
     """Return a header followed by the blocks."""
+    if all(type(block) is bytes for block in blocks):  # only then does `join` release the GIL
+        return b"".join((header, *blocks))
     data, view = new_bytes(header, sum(map(len, blocks)))
     np.concatenate([np.frombuffer(block, np.uint8) for block in blocks], out=view)
     return data

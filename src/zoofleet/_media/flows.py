@@ -17,6 +17,7 @@ from zoofleet.errors import InvalidMediaError
 
 __all__ = [
     "FLO_MAGIC",
+    "PACKED_MAGIC",
     "PNG_MAGIC",
     "UNKNOWN",
     "decode_flo",
@@ -30,6 +31,9 @@ __all__ = [
     "float16_to_flo",
     "from_kitti",
     "npy_header",
+    "pack_flo",
+    "packed_header",
+    "unpack_flo",
     "working_size",
 ]
 
@@ -37,6 +41,9 @@ Float32: TypeAlias = npt.NDArray[np.float32]
 
 FLO_MAGIC: Final = b"PIEH"
 """The first four bytes of a `.flo` file; as a little-endian float32 they read 202021.25 (Middlebury's flow code)."""
+
+PACKED_MAGIC: Final = b"PIEh"
+"""The same of a packed `.flo` file, which has halves instead of floats. Only attachments are packed."""
 
 PNG_MAGIC: Final = b"\x89PNG\r\n\x1a\n"
 
@@ -77,11 +84,30 @@ def flo_header(width: int, height: int) -> bytes:
     return FLO_MAGIC + struct.pack("<ii", width, height)
 
 
-def float16_to_flo(data: bytes, width: int, height: int) -> bytes:
+def float16_to_flo(data: bytes | memoryview, width: int, height: int) -> bytes:
     """Widen the halves of `encode_float16` to a `.flo` file."""
     file, values = new_bytes(flo_header(width, height), 2 * len(data))
     np.copyto(values.view("<f4"), np.frombuffer(data, "<f2"))
     return file
+
+
+def packed_header(width: int, height: int) -> bytes:
+    """Return what precedes the halves in a packed `.flo` file."""
+    return PACKED_MAGIC + struct.pack("<ii", width, height)
+
+
+def pack_flo(file: bytes) -> bytes:
+    """Pack a `.flo` file whose values equal halves. Raises InvalidMediaError if it is no `.flo` file."""
+    flow = decode_flo(file)
+    return encode_float16(flow, packed_header(flow.shape[2], flow.shape[1]))
+
+
+def unpack_flo(packed: bytes | memoryview) -> bytes:
+    """Undo `pack_flo`, or raise InvalidMediaError."""
+    width, height = struct.unpack_from("<ii", packed, 4) if len(packed) >= 12 else (0, 0)
+    if min(width, height) < 1 or len(packed) != 12 + 4 * width * height:
+        raise InvalidMediaError(f"{len(packed)} bytes are not a packed flow of {width} x {height} pixels")
+    return float16_to_flo(memoryview(packed)[12:], width, height)
 
 
 def _interleaved(header: bytes, flow: Float32, dtype: str) -> bytes:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import hashlib
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from zoofleet._outputs.updates.result_file import naming
+from zoofleet._values.attachments import leaves_of, unpacked, unpacked_size
 from zoofleet.errors import DataLossError
 from zoofleet.v1 import vision_pb2
 
@@ -29,12 +30,16 @@ class Downloads:
         """Return the path of a saved attachment."""
         return self._path(attachment.name)
 
-    def save(self, name: str, blocks: Iterable[bytes | memoryview]) -> None:
+    def save(self, name: str, blocks: Sequence[memoryview]) -> None:
+        """Write an attachment as the file of an output. Raises DataLossError if it is damaged."""
+        self._write(name, unpacked(blocks))
+
+    def _write(self, name: str, data: bytes) -> None:
         """Write a file whole, or not at all."""
         self._folder.mkdir(exist_ok=True)
         partial = self._folder / "partial"
-        with naming(partial), partial.open("wb") as file:
-            file.writelines(blocks)
+        with naming(partial):
+            partial.write_bytes(data)
         partial.replace(self._path(name))
 
     def cursor(self, job: str) -> str:
@@ -45,12 +50,12 @@ class Downloads:
 
     def advance(self, job: str, cursor: str) -> None:
         """Note that a job's attachments are saved up to a cursor."""
-        self.save(job, [cursor.encode()])
+        self._write(job, cursor.encode())
 
-    def require(self, job: str, attachments: Iterable[vision_pb2.Attachment]) -> None:
-        """Raise DataLossError unless the attachments are saved."""
-        for attachment in attachments:
-            if not (path := self.load(attachment)).exists() or path.stat().st_size != attachment.size_bytes:
+    def require(self, job: str, results: Iterable[vision_pb2.Result]) -> None:
+        """Raise DataLossError unless the attachments of some results are saved."""
+        for leaf in (each for result in results for each in leaves_of(result) if each.HasField("attachment")):
+            if not (path := self.load(leaf.attachment)).exists() or path.stat().st_size != unpacked_size(leaf):
                 raise DataLossError(
                     f"a flow or label map of {job} is missing from {self._folder}; if a scheduler is older than 0.7, "
                     "upgrade it and repeat the command, and otherwise use a new output folder"
@@ -71,7 +76,7 @@ class EndOfDownloadsError(Exception):
 class SavedDownloads(Downloads):
     """Downloads that take no new files, to check the saved ones."""
 
-    def save(self, name: str, blocks: Iterable[bytes | memoryview]) -> None:
+    def save(self, name: str, blocks: Sequence[memoryview]) -> None:
         """Raise EndOfDownloadsError."""
         raise EndOfDownloadsError(name)
 

@@ -1,23 +1,28 @@
 """Large flows and label maps travel and are stored apart from their results, as the files of an output.
 
-Their messages bypass protobuf, which would copy each file several times with the GIL.
+Their messages bypass protobuf, which would copy each file several times with the GIL. gRPC itself copies it
+once at each end, so a `.flo` file whose values equal halves is packed until it reaches its folder.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from zlib_ng import zlib_ng
 
+from zoofleet._media import flows
 from zoofleet._media.buffers import joined
 from zoofleet._values.outcomes.flow import FILE_ENCODINGS, FLOW_ENCODERS, Flow, file_of, flow_in
 from zoofleet._wire.limits import MAX_RESULT_BYTES, PART_BYTES
 from zoofleet._wire.splice import field_header, number_field, string_field, views_of
-from zoofleet.errors import DataLossError
+from zoofleet.errors import DataLossError, InvalidMediaError
 from zoofleet.v1 import vision_pb2
 from zoofleet.v1.vision_pb2 import Part
+
+Files: TypeAlias = Mapping[str, Sequence[memoryview]]
+"""The blocks of some attachments, by name."""
 
 MIN_BYTES: Final = 32 * 1024
 """A smaller flow or label map stays in its result, where it costs less than a file."""
@@ -55,11 +60,35 @@ def detach(result: vision_pb2.Result, file: bytes = b"") -> bytes:
     `file` is that of a flow which was encoded apart.
     """
     if result.HasField("flow"):
-        file, result.flow.data = file or file_of(Flow.from_proto(result.flow)), b""
+        file, result.flow.data = file or _file_of(result.flow), b""
     else:
         file, result.segmentation.label_map = result.segmentation.label_map, b""
     result.attachment.size_bytes, result.attachment.crc32 = len(file), zlib_ng.crc32(file)
     return file
+
+
+def _file_of(flow: vision_pb2.Flow) -> bytes:
+    outcome = Flow.from_proto(flow)  # checks the data
+    if flow.encoding == vision_pb2.FLOW_ENCODING_FLOAT16:
+        return joined(flows.packed_header(flow.width, flow.height), [flow.data])
+    return file_of(outcome)
+
+
+def unpacked(blocks: Sequence[memoryview]) -> bytes:
+    """Return the file that an output has for the blocks of an attachment. Raises DataLossError if they are damaged."""
+    if blocks[0][:4] != flows.PACKED_MAGIC:
+        return joined(b"", blocks)
+    try:
+        return flows.unpack_flo(joined(b"", blocks) if len(blocks) > 1 else blocks[0])
+    except InvalidMediaError as error:
+        raise DataLossError(str(error)) from None
+
+
+def unpacked_size(result: vision_pb2.Result) -> int:
+    """Return the size of that file, for a result with an attachment."""
+    if (flow := result.flow).encoding == vision_pb2.FLOW_ENCODING_FLOAT16:
+        return len(flows.flo_header(flow.width, flow.height)) + 8 * flow.width * flow.height
+    return result.attachment.size_bytes
 
 
 def reattach(result: vision_pb2.Result, file: bytes) -> None:
@@ -68,6 +97,8 @@ def reattach(result: vision_pb2.Result, file: bytes) -> None:
         result.segmentation.label_map = file
     elif result.flow.encoding in FILE_ENCODINGS:
         result.flow.data = file
+    elif file.startswith(header := flows.packed_header(result.flow.width, result.flow.height)):
+        result.flow.data = file[len(header) :]
     else:
         result.flow.data = FLOW_ENCODERS[result.flow.encoding](flow_in(file, result.flow).flow)
     result.ClearField("attachment")
@@ -82,7 +113,7 @@ def messages_of(name: str, file: bytes) -> list[bytes]:
     """Return the serialized responses that carry a file."""
     messages = []
     for start in range(0, len(file), PART_BYTES):
-        block = memoryview(file)[start : start + PART_BYTES]
+        block = memoryview(file)[start : start + PART_BYTES] if len(file) > PART_BYTES else file
         header = string_field(Part.ITEM_ID_FIELD_NUMBER, name)
         header += number_field(Part.LAST_FIELD_NUMBER, start + PART_BYTES >= len(file))
         header += field_header(Part.DATA_FIELD_NUMBER, len(block))

@@ -3450,7 +3450,9 @@ class VideoSummary(message.Message):
 
 @typing.final
 class Attachment(message.Message):
-    """A large flow or label map that travels apart from its result, as the file that an output would have."""
+    """A large flow or label map that travels apart from its result, as the file that an output would have.
+    For FLOW_ENCODING_FLOAT16, that `.flo` file is packed: it starts with `PIEh`, and has halves instead of floats.
+    """
 
     DESCRIPTOR: descriptor.Descriptor
 

@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 CLIPS, FRAMES, SIDE = 24, 11, 128
 FLOWS = CLIPS * (FRAMES - 1)
-QUOTA = FLOWS * 8 * SIDE**2 // 10
+QUOTA = FLOWS * 4 * SIDE**2 // 10
 
 
 def save_video(path, levels, size=(SIDE, SIDE)):

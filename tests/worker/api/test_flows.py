@@ -8,6 +8,7 @@ import shutil
 from dataclasses import replace
 from types import SimpleNamespace
 
+import grpc
 import numpy as np
 import pytest
 from PIL import Image
@@ -22,7 +23,7 @@ from zoofleet._runs.disk_estimate import disk_warning
 from zoofleet._values.segment_items import span_of
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
-from zoofleet.errors import DataLossError, ItemTooLargeError
+from zoofleet.errors import DataLossError, ItemTooLargeError, UnavailableError
 from zoofleet.scheduler.queue.recent_results import Newest
 from zoofleet.scheduler.queue.records import LeasedItem, ReadyResult
 from zoofleet.v1 import vision_pb2
@@ -127,6 +128,14 @@ def test_the_status_page_skips_large_results(size):
     newest, result = Newest(is_wanted=True), ReadyResult(0, False, bytes(size))
     newest.add(SimpleNamespace(tenant="a", job_id="b"), [(LeasedItem(0, "c", b"item"), result)])
     assert not newest.of("a")
+
+
+async def test_a_write_to_a_scheduler_that_is_gone_is_a_transient_error():
+    async def write(_):
+        raise grpc.aio.InternalError
+
+    with pytest.raises(UnavailableError):
+        await FileSender(Outbox(SimpleNamespace(write=write)), lambda _: "name").send(vision_pb2.Result(), [b"file"])
 
 
 async def test_a_write_that_fails_after_its_segment_is_cancelled_logs_nothing(caplog):

@@ -15,7 +15,7 @@ from tests.support.worker.fake_runner import Clock, FakeRunner, never, numbered
 from zoofleet.errors import CancelledError, InternalError, InvalidArgumentError, ResourceExhaustedError, ZoofleetError
 from zoofleet.worker.engine.batch_sizes import BatchSizes
 from zoofleet.worker.engine.batcher import Batcher
-from zoofleet.worker.engine.fair_queue import Entry
+from zoofleet.worker.engine.fair_queue import Entry, Turns
 from zoofleet.worker.runtime.device.transfer import HostTransfer
 from zoofleet.worker.runtime.runners.plan import EXACT
 from zoofleet.worker.runtime.runners.runner import Raw
@@ -436,3 +436,18 @@ def test_an_idle_device_waits_for_bulk_items_that_are_being_decoded(end, batches
         answers.get(timeout=60)
     batcher.close()
     assert runner.batches == batches
+
+
+def test_an_idle_device_waits_once_for_images_of_mixed_sizes(monkeypatch):
+    monkeypatch.setattr("zoofleet.worker.engine.fair_queue._MIXED_ITEMS", 3)
+    runner, turns = FakeRunner("alexnet@random", Clock(), lambda count: 1.0), Turns(lambda _: 8)
+    for _ in range(2):
+        waits = []
+        for number in range(3):
+            turns.add(Entry(runner.as_runner, EXACT, numbered(number, (number,)), print, bulk=True))
+            waits.append(turns.is_partial_bulk)
+        assert waits == [True, True, False]
+        turns.take()
+        assert not turns.is_partial_bulk
+        turns.take()
+        turns.take()

@@ -143,6 +143,8 @@ def flow_in(file: bytes | Path, proto: vision_pb2.Flow) -> Flow:
     encoding = proto.encoding if is_npy(proto) else vision_pb2.FLOW_ENCODING_FLO
     speed = proto.mean_speed if proto.HasField("mean_speed") else None
     data, path = (b"", file) if isinstance(file, Path) else (file, None)
+    if data.startswith(header := flows.packed_header(proto.width, proto.height)):
+        encoding, data = vision_pb2.FLOW_ENCODING_FLOAT16, data[len(header) :]
     return Flow._of_encoded(_Encoded(proto.width, proto.height, encoding, data, speed, path))
 
 

@@ -51,7 +51,7 @@ def test_the_manual_has_the_table_of_the_plan():
     for name, case in RESUMING.items():
         words = (WORDS[plan_of(out=out, form=form, **case).resume] for out, form in outputs)
         rows.append(f"| {name} | {' | '.join(words)} |")
-    assert "\n".join(rows) in (Path(__file__).parents[2] / "docs/second-runs.md").read_text()
+    assert "\n".join(rows) in (Path(__file__).parents[2] / "docs/outputs.md").read_text()
 
 
 def test_a_recording_is_uploaded_to_a_table_only_with_a_warning():

@@ -1,5 +1,5 @@
 # An address outside of the cluster, at which the schedulers themselves end TLS and ask for certificates: for overlays with ../tls.
-# docs/kubernetes.md says how its name comes into their certificate.
+# Add its DNS name to the schedulers' Certificate.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [service.yaml]

@@ -1,6 +1,6 @@
 # Everybody shows a certificate, and the file `callers` says who may do what (docs/security.md). cert-manager makes the
 # certificates and renews them; servers take new ones without a restart.
-# docs/kubernetes.md says how to let clients in.
+# ../../overlays/README.md says how to let clients in.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [certificates.yaml]

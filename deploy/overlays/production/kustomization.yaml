@@ -1,5 +1,5 @@
 # Several replicas of everything, certificates, your own Redis, and workers as needed. It needs cert-manager, KEDA, the
-# Prometheus operator, and the Secret zoofleet-redis (../../components/external-redis). docs/kubernetes.md makes an overlay
+# Prometheus operator, and the Secret zoofleet-redis (../../components/external-redis). ../README.md makes an overlay
 # of your own from it.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

@@ -19,7 +19,7 @@ Document: TypeAlias = dict[str, Any]
 
 DEPLOY: Final = Path(__file__).parents[3] / "deploy"
 CHART: Final = DEPLOY / "chart"
-GUIDE: Final = DEPLOY.parent / "docs" / "kubernetes.md"
+GUIDES: Final = (DEPLOY.parent / "docs" / "kubernetes.md", DEPLOY / "overlays" / "README.md")
 CUSTOM: Final = json.loads((DEPLOY.parent / "tests/deploy/custom_resources.json").read_text())
 """Schemas of resources that Kubernetes itself does not know."""
 
@@ -65,8 +65,9 @@ def helm(values: str = "", *options: str, namespace: str = "zoofleet") -> list[D
 
 
 def guide_files() -> dict[str, str]:
-    """The files that the guide has its reader write."""
-    return dict(re.findall(r'```\w+ title="(.+?)"\n(.*?)```', GUIDE.read_text(), re.DOTALL))
+    """The files that the guides have their reader write."""
+    text = "".join(guide.read_text() for guide in GUIDES)
+    return dict(re.findall(r'```\w+ title="(.+?)"\n(.*?)```', text, re.DOTALL))
 
 
 @functools.cache

@@ -1,4 +1,7 @@
-"""Any sequence of second runs into one `--out` leaves what a fresh run would, and the results of all other items."""
+"""Any sequence of second runs into one `--out` leaves what a fresh run would, and the results of all other items.
+
+`ZOOFLEET_SECOND_RUN_EXAMPLES` sets the number of sequences, and `ZOOFLEET_SECOND_RUN_SEED` the first seed.
+"""
 
 import pytest
 from tests.support.second_runs import SEEDS, SecondRuns, Target, fleet_in

@@ -1,4 +1,7 @@
-"""Random histories of one `--out` folder. After each exit code 0, it holds what the manual promises."""
+"""Random histories of one `--out` folder. After each exit code 0, it holds what the manual promises.
+
+`ZOOFLEET_FOLDER_SEEDS` sets the number of histories.
+"""
 
 import csv
 import os

@@ -1,4 +1,4 @@
-"""Whatever shares its batch, an item gets the result of a single call."""
+"""Whatever shares its batch, an item gets the result of a single call. `ZOOFLEET_BATCH_SEED` chooses the seed."""
 
 import io
 import json

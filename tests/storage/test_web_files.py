@@ -21,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import unquote
 
@@ -430,6 +431,38 @@ def test_a_long_retry_after_pauses_the_host_and_no_other(site: str) -> None:
             storage.read(f"{busy}/ok/data", 4)
         assert len(paths) == 1
         assert storage.read(f"{site}/ok/data", 4) == b"data"
+
+
+@pytest.mark.parametrize("bad_count", [1, 3])
+def test_uris_that_are_always_refused_do_not_keep_their_host_paused(
+    bad_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_read(path: str) -> bool:
+        with contextlib.suppress(ThrottledError):
+            return storage.read(f"{site}/ok/{path}", 4) == b"data"
+        return False
+
+    clock = SimpleNamespace(now=time.monotonic())
+    for module in (throttle, web_files):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now, time=time.time))
+    with serving() as (port, paths):
+        storage = Storage([site := f"http://127.0.0.1:{port}"])
+        rounds = []
+        for _ in range(bad_count + 1):  # the refused URIs are always the first to return from the queue
+            assert not any(is_read(f"throttled?{45 + number}") for number in range(bad_count))
+            rounds.append(is_read("data"))
+            clock.now += 60
+        assert rounds == [False] * bad_count + [True]
+        assert paths.count("/ok/data") == 1
+
+
+def test_repeated_refusals_pause_a_host_that_has_no_other_uris() -> None:
+    hosts = throttle.Throttle()
+    for seconds in (20, 50):
+        hosts.refused("host", "a", time.monotonic(), seconds)
+    with pytest.raises(StopIteration) as deferred:
+        next(hosts.wait("host", "a", 1))
+    assert deferred.value.value == pytest.approx(50, abs=5)
 
 
 @pytest.mark.parametrize(

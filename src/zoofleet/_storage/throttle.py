@@ -5,6 +5,7 @@ from __future__ import annotations
 import email.utils
 import threading
 import time
+from collections import OrderedDict
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -33,16 +34,24 @@ _MAX_RETRY_AFTER: Final = 3600.0
 _HOSTS: Final = 1024
 """Maximum hosts that are tracked. The one whose last refusal is oldest is dropped first."""
 
+_REFUSED_URIS: Final = 65_536
+"""Maximum URIs that are remembered as refused."""
+
 
 @dataclass(slots=True)
 class _Host:
-    """A host since its last refusal. Times are `time.monotonic()`."""
+    """A host since its last refusal. Times are `time.monotonic()`.
+
+    Attributes:
+        has_other_uris: whether a URI that was never refused has asked for a turn.
+    """
 
     refused_at: float
     resume_at: float
     first_interval: float
     next_request: float
     next_deferred: float
+    has_other_uris: bool = False
 
     def interval(self, now: float) -> float:
         return float(self.first_interval * 0.5 ** (max(now - self.resume_at, 0.0) / _HALF_LIFE))
@@ -53,16 +62,19 @@ class Throttle:
 
     def __init__(self) -> None:
         self._hosts: dict[str, _Host] = {}
+        self._refused: OrderedDict[int, None] = OrderedDict()
+        """Hashes, because signed URIs are long."""
         self._lock = threading.Lock()
 
-    def wait(self, name: str, patience: float) -> Steps[float | None]:
-        """Wait until a request may be sent to a host, and return None.
+    def wait(self, name: str, uri: str, patience: float) -> Steps[float | None]:
+        """Wait until a request for a URI may be sent to a host, and return None.
 
         If that would take more than `patience` seconds, return at once after how many seconds to try again.
         """
         give_up = time.monotonic() + patience
         while (host := self._hosts.get(name)) is not None:
             with self._lock:
+                host.has_other_uris |= hash(uri) not in self._refused
                 now = time.monotonic()
                 turn = max(host.next_request, now)
                 if turn > give_up:
@@ -76,12 +88,22 @@ class Throttle:
                 break
         return None
 
-    def refused(self, name: str, sent_at: float, seconds: float) -> None:
-        """Pause a host for the `seconds` that it asked for in answer to a request sent at `sent_at`, and slow down."""
+    def refused(self, name: str, uri: str, sent_at: float, seconds: float) -> None:
+        """Pause a host for the `seconds` that it asked for in answer to a request sent at `sent_at`, and slow down.
+
+        A server may refuse one URI for ever, whose retries would then keep all others from being tried. So while there
+        are others, only their answers tell whether the host is limited.
+        """
         with self._lock:
+            host = self._hosts.get(name)
+            if host is not None and host.has_other_uris and hash(uri) in self._refused:
+                return
+            self._refused[hash(uri)] = None
+            if len(self._refused) > _REFUSED_URIS:
+                self._refused.popitem(last=False)
             now = time.monotonic()
             resume_at, interval, refused_at = now + min(seconds, _MAX_PAUSE), _FIRST_INTERVAL, now
-            if (host := self._hosts.get(name)) is not None:
+            if host is not None:
                 resume_at = max(resume_at, host.resume_at)
                 if sent_at < host.refused_at:  # requests that were in flight together count as one refusal
                     interval, refused_at = host.first_interval, host.refused_at

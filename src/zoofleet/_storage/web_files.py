@@ -121,7 +121,7 @@ class WebFiles:
             origin = Origin.of(parts, self._hosts.addresses)
             host = origin.authority
             longest = min(patience, give_up - time.monotonic())
-            if (pause := (yield from self._throttle.wait(host, max(longest, 0.1)))) is not None:
+            if (pause := (yield from self._throttle.wait(host, uri, max(longest, 0.1)))) is not None:
                 raise ThrottledError(f"{shown(uri)}: the server limits the request rate; retry in {pause:.0f} s", pause)
             sent_at = time.monotonic()
             response = yield from self._connections.request(origin, target_of(parts), accept, sent_at + seconds)
@@ -131,9 +131,10 @@ class WebFiles:
             seconds -= time.monotonic() - sent_at  # waits for the throttle do not count toward the timeout
             headers = {name: response.header(name.lower()) for name in ("Retry-After", "Date", "Location")}
             if (pause := retry_after(response.status, headers)) is not None:
-                self._throttle.refused(host, sent_at, pause)
+                self._throttle.refused(host, uri, sent_at, pause)
                 if pause > longest:
                     raise ThrottledError(f"{shown(uri)}: HTTP status {response.status}; retry in {pause:.0f} s", pause)
+                yield pause  # the host itself may not be paused
             elif response.status in _REDIRECTS and response.values("location"):
                 # Headers arrive decoded as Latin-1, but servers send UTF-8. Other bytes are passed on unchanged.
                 where = urljoin(where, headers["Location"].encode("latin-1").decode(errors="surrogateescape"))

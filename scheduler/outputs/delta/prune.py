@@ -13,7 +13,7 @@ from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST, Snapshot
 from zoofleet._outputs.updates.identity import ITEM_DIGITS, hashed, model_name_of
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import filters, split_pattern
-from zoofleet._wire.sources import folder_uri, uri_name
+from zoofleet._wire.sources import folder_uri, unpinned, uri_name
 from zoofleet.errors import NotFoundError, ZoofleetError
 from zoofleet.scheduler.outputs.delta.rows import item_parts, keys_in, mask_of, of_models
 from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
@@ -124,7 +124,7 @@ class Pruner:
 
 
 def _is_listing(uri: str) -> bool:
-    return not uri.startswith("http") and (uri.endswith("/") or bool(split_pattern(uri)[1]))
+    return not uri.startswith("http") and (uri.endswith("/") or bool(split_pattern(unpinned(uri))[1]))
 
 
 def _matcher(scope: str) -> Callable[[str], bool]:

@@ -21,7 +21,7 @@ from zoofleet._media.discovery import FileKind
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import shown
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
-from zoofleet._wire.sources import content_version
+from zoofleet._wire.sources import content_version, unpinned
 from zoofleet.errors import DataLossError, InvalidArgumentError, NotFoundError, PermissionDeniedError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
@@ -115,7 +115,7 @@ class Shards:
         """Yield the same as `items`, but only links and errors as `ManifestItem`s."""
         is_json, prefix = is_tar(uri), location(uri)
         source, _ = self._identities.of(prefix)
-        folder = table_root(uri) or uri[: prefix.rfind("/") + 1]
+        folder = table_root(uri) or uri[: unpinned(prefix).rfind("/") + 1]
         for member in self._members(uri, is_named=is_named or isinstance(uri, TableFile)):
             content = member.content
             if isinstance(content, FileKind):

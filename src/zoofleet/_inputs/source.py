@@ -26,7 +26,7 @@ from zoofleet._media.discovery import SHARD_SUFFIXES, FileKind, kind_of
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import redacted, shown
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
-from zoofleet._wire.sources import uri_name
+from zoofleet._wire.sources import unpinned, uri_name
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
@@ -172,7 +172,7 @@ def require_unique_ids(storage: Storage, files: Iterable[TableFile]) -> None:
 
 def _is_relative_path(row: Row, manifest: str) -> bool:
     """Return whether a row's id is its path as written, relative to its list."""
-    folder = location(manifest).rpartition("/")[0] + "/"
+    folder = unpinned(location(manifest)).rpartition("/")[0] + "/"
     return "://" not in row.item_id and row.item_id[0] != "/" and to_row(0, row.item_id, folder).uris == row.uris
 
 
@@ -267,7 +267,7 @@ class _RepeatNumbers:
         """Return the ids by line. A video gets none, because its objects would be counted twice."""
         ids, before = {}, len(self._counts)
         for row in repeats:
-            if row.has_id or row.error is not None or kind_of(location(row.uris[0])) is FileKind.VIDEO:
+            if row.has_id or row.error is not None or kind_of(unpinned(location(row.uris[0]))) is FileKind.VIDEO:
                 continue
             name = " ".join(map(uri_name, row.uris))
             number = self._counts[hash(name)] = self._counts.get(hash(name), 1) + 1

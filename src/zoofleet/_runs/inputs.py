@@ -20,7 +20,7 @@ from zoofleet._portable import slashed
 from zoofleet._terminal.console import counted
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet._wire.locations import is_uri, to_uri
-from zoofleet._wire.sources import NO_CONTAINER, LocalSources, shortened
+from zoofleet._wire.sources import NO_CONTAINER, LocalSources, shortened, unpinned
 from zoofleet.errors import UsageError
 
 _LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
@@ -64,7 +64,7 @@ def manifest_among(paths: Sequence[str], *, sampled: bool) -> str:
     lists = [path for path in paths if _is_list(path)]
     if len(paths) == 1:
         (path,) = paths
-        if is_uri(path) and not _is_web(path) and not (lists or suffix_of(path)):
+        if is_uri(path) and not _is_web(path) and not (lists or suffix_of(path) or unpinned(path) != path):
             return f"{path}/"
         return path if lists or (is_uri(path) and (sampled or _names_videos(path))) else ""
     if lists and (len(lists) == len(paths) or any(map(is_uri, lists))):
@@ -138,7 +138,7 @@ def _is_web(location: str) -> bool:
 
 
 def _suffix(location: str) -> str:
-    return suffix_of(re.split("[?#]", location)[0] if _is_web(location) else location)
+    return suffix_of(re.split("[?#]", location)[0] if _is_web(location) else unpinned(location))
 
 
 def _names_videos(location: str) -> bool:
@@ -148,7 +148,7 @@ def _names_videos(location: str) -> bool:
 def _is_list(location: str) -> bool:
     if not is_uri(location):
         return _suffix(location) in _LISTS and not Path(location).is_dir()
-    is_folder = not _is_web(location) and (location.endswith("/") or "*" in location or "?" in location)
+    is_folder = not _is_web(location) and (location.endswith("/") or "*" in location or "?" in unpinned(location))
     return is_folder or _suffix(location) in _LISTS or has_braces(location)
 
 

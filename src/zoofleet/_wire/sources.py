@@ -74,6 +74,11 @@ def uri_name(uri: str, item_id: str = "") -> str:
     return f"{location}?{hashlib.sha256(query.encode()).hexdigest()[:_DIGEST_CHARACTERS]}"
 
 
+def unpinned(uri: str) -> str:
+    """Return a URI without the `?versionId=` of an S3 object, which is neither a glob nor a part of its name."""
+    return uri.partition("?versionId=")[0] if uri.startswith(("s3:", "s3a:")) else uri
+
+
 def shortened(text: str, most: int) -> str:
     """Return a URI as an id of `most` bytes: one that is too long is cut before its query, and ends with a hash."""
     if len(text.encode()) <= most:

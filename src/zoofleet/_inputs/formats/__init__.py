@@ -22,7 +22,7 @@ from zoofleet._inputs.formats.text import decode, parse_lines
 from zoofleet._media.discovery import SHARD_SUFFIXES, TAR_SUFFIXES
 from zoofleet._media.sources import VIDEO_SUFFIXES
 from zoofleet._storage.uris import redacted, shown
-from zoofleet._wire.sources import shortened
+from zoofleet._wire.sources import shortened, unpinned
 from zoofleet.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -36,22 +36,22 @@ _TABLE_SUFFIXES: Final = (".csv", ".tsv")
 
 def is_listing(uri: str) -> bool:
     """Return whether a manifest is a folder or a pattern, whose files are the items, rather than a file."""
-    return _path(uri).endswith("/") or (not uri.startswith("http") and re.search(r"[*?[]", uri) is not None)
+    return _path(uri).endswith("/") or (not uri.startswith("http") and re.search(r"[*?[]", unpinned(uri)) is not None)
 
 
 def is_tar(uri: str) -> bool:
     """Return whether a URI or pattern ends with the suffix of a tar shard."""
-    return location(uri).lower().endswith(TAR_SUFFIXES)
+    return unpinned(location(uri)).lower().endswith(TAR_SUFFIXES)
 
 
 def is_shard(uri: str) -> bool:
     """Return whether a URI or pattern ends with the suffix of a tar or Parquet shard."""
-    return location(uri).lower().endswith(SHARD_SUFFIXES)
+    return unpinned(location(uri)).lower().endswith(SHARD_SUFFIXES)
 
 
 def is_list(uri: str) -> bool:
     """Return whether a URI or pattern ends with the suffix of a list in text."""
-    return location(uri).lower().removesuffix(".gz").endswith((*_JSON_SUFFIXES, *_TABLE_SUFFIXES, ".txt"))
+    return unpinned(location(uri)).lower().removesuffix(".gz").endswith((*_JSON_SUFFIXES, *_TABLE_SUFFIXES, ".txt"))
 
 
 def location(uri: str) -> str:

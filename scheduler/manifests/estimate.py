@@ -91,7 +91,7 @@ class Estimate:
     @property
     def unread(self) -> int | None:
         """The items after those that were noted; None while that is unknown."""
-        total = self._entries or (self._ahead.item_count if self._ahead and self._task else 0)
+        total = self._entries or (self._ahead.item_count if self._ahead and self._task and not self._cursor else 0)
         if not self._shard:
             entries = total - self._place - 1
         elif sizes := self._sizes.get(hash(self._shard)):
@@ -135,7 +135,7 @@ class Estimate:
 
     @property
     def _can_advance(self) -> bool:
-        return self._ahead is not None and self._ahead.can_advance
+        return self._ahead is not None and not self._cursor and self._ahead.can_advance
 
     def stop(self) -> None:
         """Stop the survey."""
@@ -164,7 +164,8 @@ class Estimate:
         if self._ahead is not None and is_listing(uri) and not cursor:
             self._ahead.advance()
             return
-        listing = Listing(self._storage, self._spec, choices=Choices(self._spec, table_version=self._table_version))
+        choices = Choices(self._spec, table_version=self._table_version)
+        listing = Listing(self._storage, self._spec, choices=choices, ahead=self._ahead)
         files = listing.files(cursor) if cursor or is_listing(uri) else iter([uri])
         if shard:
             self._survey_shards(list(islice(files, _MAX_SHARDS)))

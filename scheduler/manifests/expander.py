@@ -119,3 +119,5 @@ class Expander:
                 await self._queue.fail(job.job_id, failure.error)
             # The hold lapses early by a random time, or this scheduler would always be the first to take it again.
             await self._window.shorten_hold(job.job_id, self._hold * random.uniform(0.4, 0.9))  # noqa: S311
+        finally:
+            self._reading.listings.pop(job.job_id, None)

@@ -82,7 +82,7 @@ class Reading:
         surveys: limits the estimates that are made at once.
         scheduler: this scheduler's name.
         suspects: held by a job that is read after a scheduler's death, so that the next one is not blamed on others.
-        listings: the open listings of buckets.
+        listings: the open listings of buckets, by job. The choice of its mode, its reader and its estimate share one.
     """
 
     queue: Queue
@@ -94,7 +94,7 @@ class Reading:
     turns: Turns = field(default_factory=Turns)
     surveys: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_SURVEYS))
     suspects: asyncio.Lock = field(default_factory=asyncio.Lock)
-    listings: set[ListedAhead] = field(default_factory=set)
+    listings: dict[str, ListedAhead] = field(default_factory=dict)
 
 
 class DeathGuard:
@@ -170,15 +170,13 @@ class Feed:
         self._outputs = Storage(reading.config.output_prefixes).of(job.spec.tenant)
         self._hindered_since: float | None = None
         self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
-        self._ahead = reader.listing.list_ahead(reading.listings) if reader.listing else None
-        self.estimate = Estimate(self._inputs, job, reading.config, reading.surveys, change.set, self._ahead)
+        ahead = reader.listing.list_ahead(reading.listings, job.job_id) if reader.listing else None
+        self.estimate = Estimate(self._inputs, job, reading.config, reading.surveys, change.set, ahead)
 
     async def aclose(self) -> None:
         """Close the manifest."""
         self._reader.rest()
         self.estimate.stop()
-        if self._ahead is not None:
-            self._ahead.close()
         await self._guard.end()
 
     @asynccontextmanager

@@ -30,18 +30,13 @@ class ListedAhead:
 
     Args:
         source: lists the entries after a URI, or all if that is empty.
-        others: the open listings of the scheduler, which share a memory limit. This one is among them until `close`.
+        listings: the scheduler's open listings by job, which share a memory limit.
     """
 
-    def __init__(self, source: _Source, others: set[ListedAhead]) -> None:
+    def __init__(self, source: _Source, listings: dict[str, ListedAhead]) -> None:
         self._source = source
-        self._others = others
+        self._listings = listings
         self._spool: _Spool | None = None
-        others.add(self)
-
-    def close(self) -> None:
-        """Leave the memory to other listings."""
-        self._others.discard(self)
 
     @property
     def item_count(self) -> int:
@@ -56,7 +51,8 @@ class ListedAhead:
     @property
     def can_advance(self) -> bool:
         """Whether the reader has started, and there are further entries and memory for them."""
-        has_memory = self.size < _JOB_BYTES and sum(each.size for each in self._others.copy()) < _ALL_BYTES
+        total = sum(each.size for each in self._listings.copy().values())
+        has_memory = self.size < _JOB_BYTES and total < _ALL_BYTES
         return has_memory and self._spool is not None and not self._spool.is_complete
 
     def advance(self) -> None:
@@ -79,6 +75,25 @@ class ListedAhead:
                 return
             yield from entries
             position += len(entries)
+
+    def peek(self, after: str) -> Iterator[Entry]:
+        """Yield the entries after a URI, and keep them for other callers while there is memory for them."""
+        spool = self._spool
+        if spool is None or (spool.is_complete and spool.position_after(after) is None):
+            spool = self._spool = _Spool(self._source, after, 0)
+        position = spool.position_after(after)
+        while position is not None:
+            progress()
+            if spool is self._spool and self.can_advance:
+                spool.list_up_to(position)
+            if entries := spool.kept(position):
+                yield from entries
+                after, position = entries[-1][0], position + len(entries)
+            elif spool.is_complete and position == spool.count:
+                return
+            else:
+                break
+        yield from self._source(after)
 
 
 class _Spool:
@@ -114,6 +129,12 @@ class _Spool:
                 del self._starts[oldest]
                 self.size -= len(self._blocks.pop(oldest))
             return self._block(block, place)
+
+    def kept(self, position: int) -> list[Entry]:
+        """Return the listed entries from a number to the end of its block, or none if that was dropped."""
+        block, place = divmod(position, _BLOCK_FILES)
+        with self._changed:
+            return self._block(block, place) if block in self._starts else []
 
     def _block(self, number: int, start: int = 0) -> list[Entry]:
         if number == self.count // _BLOCK_FILES:

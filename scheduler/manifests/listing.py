@@ -69,6 +69,7 @@ class Listing:
         max_item_bytes: the size above which a member of a shard is not read.
         choices: the job's options and findings; None for those of `job`.
         in_runs: as in `read_manifest`.
+        ahead: what `list_ahead` has returned for the same job, to share that listing.
 
     Attributes:
         total: `Job.skipped`, once `items` has reached the end.
@@ -84,6 +85,7 @@ class Listing:
         choices: Choices | None = None,
         *,
         in_runs: bool = False,
+        ahead: ListedAhead | None = None,
     ) -> None:
         self._storage = storage
         self._in_runs = in_runs
@@ -109,12 +111,12 @@ class Listing:
         self._is_updated = (job.skip_done or job.output.format == jobs_pb2.Output.FORMAT_DELTA) and not job.output.prune
         self.total = UNCOUNTED
         self.has_uncommitted = False
-        self._ahead: ListedAhead | None = None
+        self._ahead = ahead
 
-    def list_ahead(self, others: set[ListedAhead]) -> ListedAhead | None:
-        """Return the listing of loose files, for a survey to share. None on a disk, which is cheap to list twice."""
+    def list_ahead(self, listings: dict[str, ListedAhead], job_id: str) -> ListedAhead | None:
+        """Use and return the job's shared listing, which is added if it has none. None on a disk, which lists fast."""
         if not self._is_local:
-            self._ahead = ListedAhead(self._entries, others)
+            self._ahead = listings.setdefault(job_id, ListedAhead(self._entries, listings))
         return self._ahead
 
     @cached_property
@@ -297,13 +299,18 @@ class Listing:
         if self._has_braces or not is_listing(self._uri):
             yield from dropwhile(lambda uri: first and uri != first, self._expanded(self._uri))
             return
-        for uri in chain([first] if first else [], self._storage.list(self._uri, first, everything=True)):
-            kind = self._kind(uri)
+        entries = self._ahead.peek(first) if self._ahead else self._entries(first)
+        for uri, skipped in chain([(first, self._kind(first))] if first else [], entries):
+            kind = skipped or self._wanted
             if is_part(uri) and kind not in (FileKind.OUTPUT, FileKind.HIDDEN, FileKind.UNCOMMITTED):
                 self._tables.require_plain(uri)
                 yield uri
             else:
-                counts[kind] += 1
+                self._count(counts, kind)
+
+    def _count(self, counts: Counter[str], kind: str) -> None:
+        counts[kind] += 1
+        self.has_uncommitted |= kind == FileKind.UNCOMMITTED
 
     def _listed_shards(self) -> Iterator[str]:
         seen = Repeats()
@@ -343,7 +350,7 @@ class Listing:
     def _files(self, after: str, counts: Counter[str], item_count: int = 0) -> Iterator[str]:
         for uri, skipped in self._ahead.read(after, item_count) if self._ahead else self._entries(after):
             if skipped:
-                counts[skipped] += 1
+                self._count(counts, skipped)
             else:
                 yield uri
 
@@ -366,7 +373,6 @@ class Listing:
         if is_hidden(uri.removesuffix(LINK_MARK)[len(self._root) - 1 :]) or uri.endswith(_HADOOP_FOLDER):
             return FileKind.HIDDEN
         if "/_" in uri and UNCOMMITTED.search(uri, len(self._root) - 1) and (is_shard(uri) or is_list(uri)):
-            self.has_uncommitted = True
             return FileKind.UNCOMMITTED
         if uri.endswith(LINK_MARK):
             return FileKind.LINKED_FOLDER

@@ -1,8 +1,11 @@
 """The thread that runs many downloads."""
 
+import gc
+import gzip
 import queue
 import threading
 import time
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -14,7 +17,7 @@ from zoofleet._storage.byte_budget import ByteBudget
 from zoofleet._storage.downloader import Download, Downloader
 from zoofleet._storage.steps import SilentRead
 from zoofleet._storage.storage import Storage
-from zoofleet.errors import NotFoundError
+from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, NotFoundError
 
 
 @pytest.fixture
@@ -40,6 +43,30 @@ def test_each_download_is_reported_once_with_its_own_outcome(downloader):
     for number, each in enumerate(downloads[1::2]):
         assert isinstance(each.outcome, NotFoundError) and f"/{2 * number + 1:03}" in str(each.outcome)
     assert budget.used == sum(each.received for each in downloads) == 400
+
+
+@pytest.mark.parametrize(("limit", "error"), [(8_000_000, ItemTooLargeError), (20_000_000, InvalidArgumentError)])
+def test_a_failed_download_frees_its_body_without_the_garbage_collector(downloader, limit, error):
+    body = gzip.compress(bytes(10_000_000))[:-8] + bytes(8)  # with a wrong checksum
+    site = Site()
+    site.answer = lambda _: (
+        b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: %d\r\n\r\n%b"
+        % (
+            len(body),
+            body,
+        )
+    )
+    with serving(site):
+        downloads = [Download(Storage([site.url]).fetch(f"{site.url}/a", limit), None) for _ in range(5)]
+        gc.disable()
+        tracemalloc.start()
+        try:
+            downloader.start(downloads)
+            assert [type(downloader.ended.get().outcome) for _ in downloads] == [error] * 5
+            block_until(lambda: tracemalloc.get_traced_memory()[0] < 5_000_000, "the bodies are freed")
+        finally:
+            tracemalloc.stop()
+            gc.enable()
 
 
 def test_a_read_that_cannot_report_progress_does_not_look_idle(downloader):

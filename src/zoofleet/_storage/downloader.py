@@ -17,7 +17,7 @@ from zoofleet._storage.byte_budget import ByteBudget
 from zoofleet._storage.calls import Call
 from zoofleet._storage.curl import Curl, Transfer
 from zoofleet._storage.steps import Request, SilentRead, Steps
-from zoofleet.errors import ItemTooLargeError
+from zoofleet.errors import ItemTooLargeError, ZoofleetError
 
 __all__ = ["Download", "Downloader"]
 
@@ -144,7 +144,7 @@ class Downloader:
         try:
             step = steps.throw(outcome) if isinstance(outcome, Exception) else steps.send(outcome)
         except Exception as end:  # noqa: BLE001 - its outcome
-            download.steps, download.outcome = None, end.value if isinstance(end, StopIteration) else end
+            download.steps, download.outcome = None, end.value if isinstance(end, StopIteration) else _detached(end)
             self._ended.append(download)
             return
         try:
@@ -174,3 +174,15 @@ class Downloader:
             steps.close()
             if download.budget is not None:
                 download.budget.add(-download.received)
+
+
+def _detached(error: Exception) -> Exception:
+    """Return an expected error without its tracebacks.
+
+    Their frames hold the partial body in a reference cycle. It has left the budget, and the garbage collector, which
+    counts objects and not bytes, would let gigabytes of them pile up.
+    """
+    link: BaseException | None = error if isinstance(error, ZoofleetError) else None
+    while link is not None:
+        link.__traceback__, link = None, link.__context__
+    return error

@@ -21,9 +21,9 @@ from zoofleet._outputs.batch_rows import BatchRow, serialized
 from zoofleet._outputs.range_parts import encode_range_part
 from zoofleet._serving.host_memory import host_memory
 from zoofleet._storage.calls import in_thread
+from zoofleet._values.attachments import messages_of
 from zoofleet._values.result_batch import ResultBatch
 from zoofleet._wire import kinds
-from zoofleet._wire.parts import split
 from zoofleet._wire.sources import task_digest
 from zoofleet._wire.splice import map_field
 from zoofleet._wire.status import from_status
@@ -311,9 +311,8 @@ class RangeCall:
                 self._progress.clear()
                 await self._progress.wait()
             step.seconds, last_end = time.monotonic() - max(batch.start, last_end), time.monotonic()
-            data = await self._blocking(functools.partial(self._encode, step, batch, number))
-            for part in split("", data or b"\x0a\x00"):  # an empty message would have no part
-                await self._write(ranges_pb2.RunRangeResponse(part=part))
+            for response in await self._blocking(functools.partial(self._encode, step, batch, number)):
+                await self._write(response)
             number += 1
 
     def _abandon_stalled(self, batch: _Batch) -> None:
@@ -322,7 +321,8 @@ class RangeCall:
             for runner in self._runners:
                 runner.abandon_download(key)
 
-    def _encode(self, step: ranges_pb2.RangeStep, batch: _Batch, number: int) -> bytes:
+    def _encode(self, step: ranges_pb2.RangeStep, batch: _Batch, number: int) -> list[bytes]:
+        """Complete a step, and return the serialized responses that carry it."""
         request = self._request
         for is_retry in (False, True):
             for made in pack_by_shard(
@@ -340,9 +340,11 @@ class RangeCall:
             step.sha256 = hashlib.sha256(step.part).hexdigest()
         if results and (request.keeps_results or not step.part):
             step.results = pack_results(serialized(results))
-        return b"".join((step.SerializeToString(), *map_field(ranges_pb2.RangeStep.FILES_FIELD_NUMBER, files)))
+        data = b"".join((step.SerializeToString(), *map_field(ranges_pb2.RangeStep.FILES_FIELD_NUMBER, files)))
+        # An empty message would have no part.
+        return messages_of("", data or b"\x0a\x00", ranges_pb2.RunRangeResponse.PART_FIELD_NUMBER)
 
-    async def _write(self, response: ranges_pb2.RunRangeResponse) -> None:
+    async def _write(self, response: ranges_pb2.RunRangeResponse | bytes) -> None:
         async with self._writing:  # gRPC takes one message of a call at a time
             await self._context.write(response)
 

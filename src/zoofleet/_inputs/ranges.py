@@ -134,7 +134,7 @@ def pack_by_shard(items: Iterable[RangeItem]) -> list[ranges_pb2.Range]:
 
 def pack_results(results: Iterable[bytes]) -> bytes:
     """Return serialized results as `RangeStep.results`."""
-    return zlib_ng.compress(b"".join([_SIZE.pack(len(result)) + result for result in results]), 2)
+    return zlib_ng.compress(b"".join([part for result in results for part in (_SIZE.pack(len(result)), result)]), 2)
 
 
 def unpack_results(packed: bytes) -> list[bytes]:

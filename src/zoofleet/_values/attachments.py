@@ -109,15 +109,15 @@ def is_intact(attachment: vision_pb2.Attachment, file: bytes) -> bool:
     return (len(file), zlib_ng.crc32(file)) == (attachment.size_bytes, attachment.crc32)
 
 
-def messages_of(name: str, file: bytes) -> list[bytes]:
-    """Return the serialized responses that carry a file."""
+def messages_of(name: str, file: bytes, field: int = _FIELD) -> list[bytes]:
+    """Return the serialized responses that carry a file, as the `Part` in a field."""
     messages = []
     for start in range(0, len(file), PART_BYTES):
         block = memoryview(file)[start : start + PART_BYTES] if len(file) > PART_BYTES else file
         header = string_field(Part.ITEM_ID_FIELD_NUMBER, name)
         header += number_field(Part.LAST_FIELD_NUMBER, start + PART_BYTES >= len(file))
         header += field_header(Part.DATA_FIELD_NUMBER, len(block))
-        messages.append(joined(field_header(_FIELD, len(header) + len(block)) + header, [block]))
+        messages.append(joined(field_header(field, len(header) + len(block)) + header, [block]))
     return messages
 
 

@@ -169,19 +169,18 @@ std::vector<uint8_t> zlib_stream(const std::vector<uint16_t>& tokens, int64_t wi
 }  // namespace
 }  // namespace zoofleet
 
-int32_t zoofleet_compress_label_maps(const uint8_t* labels, int64_t label_count, const int64_t* maps,
-                                     int64_t count, int64_t* pixel_counts, int64_t* class_counts,
-                                     uint8_t* data, int64_t capacity, int64_t* offsets) {
-    if (count < 0 || capacity < 0 || label_count < 0) return ZOOFLEET_INVALID_ARGUMENT;
+int32_t zoofleet_compress_label_maps(const uint8_t* const* maps, const int64_t* sizes, int64_t count,
+                                     int64_t* pixel_counts, int64_t* class_counts, uint8_t* data,
+                                     int64_t capacity, int64_t* offsets) {
+    if (count < 0 || capacity < 0) return ZOOFLEET_INVALID_ARGUMENT;
     return zoofleet::guarded([&]() -> int32_t {
         std::vector<std::vector<uint8_t>> encoded;
         for (int64_t i = 0; i < count; ++i) {
-            const int64_t start = maps[3 * i], height = maps[3 * i + 1], width = maps[3 * i + 2];
-            if (start < 0 || std::min(height, width) < 1 || std::max(height, width) > INT32_MAX ||
-                height * width > label_count - start) {
+            const int64_t height = sizes[2 * i], width = sizes[2 * i + 1];
+            if (std::min(height, width) < 1 || std::max(height, width) > INT32_MAX) {
                 return ZOOFLEET_INVALID_ARGUMENT;
             }
-            const uint8_t* map = labels + start;
+            const uint8_t* map = maps[i];
             const uint32_t checksum = zoofleet::count_labels(map, height, width, pixel_counts + 256 * i);
             for (class_counts[i] = 256; !pixel_counts[256 * i + class_counts[i] - 1];) --class_counts[i];
             encoded.push_back(

@@ -273,12 +273,11 @@ ZOOFLEET_API int32_t zoofleet_bilinear_yuv(const zoofleet_bilinear_params* param
 // Compresses label maps to zlib streams of their unfiltered PNG scanlines. data, capacity and offsets are
 // used as for run lengths.
 //
-// maps (count, 3): where each begins in labels (label_count), its height and its width. pixel_counts
-// (count, 256) gets the pixels of each label, and class_counts (count) the highest label plus 1.
-ZOOFLEET_API int32_t zoofleet_compress_label_maps(const uint8_t* labels, int64_t label_count,
-                                                  const int64_t* maps, int64_t count, int64_t* pixel_counts,
-                                                  int64_t* class_counts, uint8_t* data, int64_t capacity,
-                                                  int64_t* offsets);
+// maps (count) are contiguous, and sizes (count, 2) has their heights and widths. pixel_counts (count, 256)
+// gets the pixels of each label, and class_counts (count) the highest label plus 1.
+ZOOFLEET_API int32_t zoofleet_compress_label_maps(const uint8_t* const* maps, const int64_t* sizes,
+                                                  int64_t count, int64_t* pixel_counts, int64_t* class_counts,
+                                                  uint8_t* data, int64_t capacity, int64_t* offsets);
 
 // Interleaves a flow (2, height, width) into values (height, width, 2), and writes their lengths to speeds
 // (height, width). The values are floats, or the nearest finite halves. The strides are in floats.

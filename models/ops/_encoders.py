@@ -1,4 +1,4 @@
-"""Kernels that encode a worker's masks, label maps and flows without the GIL. They take NumPy arrays.
+"""Kernels that encode a worker's masks, label maps and flows without the GIL. Most take NumPy arrays.
 
 Shapes: N images, K masks of all images, M x M samples of a mask, E prototypes of h x w cells, H x W pixels.
 """
@@ -71,15 +71,20 @@ def prototype_masks(
     return _encode(_library.cpu.zoofleet_prototype_masks_to_rle, (ctypes.byref(params),), arrays, count)
 
 
-def encode_label_maps(labels: npt.NDArray[np.uint8], maps: Sequence[tuple[int, int, int]]) -> list[EncodedMap]:
-    """Encode the maps in an array, given each one's first position, H and W. They decode like `EncodedMap.of`'s."""
-    labels, count, layout = np.ascontiguousarray(labels, np.uint8), len(maps), array("q", chain(*maps))
+def encode_label_maps(labels: Sequence[torch.Tensor]) -> list[EncodedMap]:
+    """Encode maps on the CPU, uint8 (H, W). They decode like `EncodedMap.of`'s."""
+    if any(each.dtype is not torch.uint8 or not each.is_cpu for each in labels):
+        raise InvalidArgumentError("a label map is not uint8 on the CPU")
+    labels, count = [each.contiguous() for each in labels], len(labels)
+    sizes = [(height, width) for height, width in (each.shape for each in labels)]
+    maps, layout = array("Q", [each.data_ptr() for each in labels]), array("q", chain(*sizes))
     pixels, classes = _zeros(256 * count), _zeros(count)
-    arguments = labels.ctypes.data, labels.size, _address(layout), count, _address(pixels), _address(classes)
-    streams = _call(_library.cpu.zoofleet_compress_label_maps, arguments, count, labels.size // 2 + 256 * count)
+    arguments = _address(maps), _address(layout), count, _address(pixels), _address(classes)
+    capacity = sum(height * width // 2 + 256 for height, width in sizes)
+    streams = _call(_library.cpu.zoofleet_compress_label_maps, arguments, count, capacity)
     return [
         EncodedMap.of_stream(height, width, streams[at], pixels[256 * at : 256 * at + classes[at]].tolist())
-        for at, (_, height, width) in enumerate(maps)
+        for at, (height, width) in enumerate(sizes)
     ]
 
 

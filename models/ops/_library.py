@@ -217,7 +217,7 @@ _SIGNATURES: Final = {
     "zoofleet_paste_masks_to_rle": (c_int32, (*_PASTE, *_ENCODED)),
     "zoofleet_paste_batch_to_rle": (c_int32, (c_int64, c_int64, *[c_void_p] * 4, *_ENCODED)),
     "zoofleet_prototype_masks_to_rle": (c_int32, (ctypes.POINTER(PrototypeParams), *[c_void_p] * 7, *_ENCODED)),
-    "zoofleet_compress_label_maps": (c_int32, (*[c_void_p, c_int64] * 2, *[c_void_p] * 3, c_int64, c_void_p)),
+    "zoofleet_compress_label_maps": (c_int32, (c_void_p, c_void_p, c_int64, *[c_void_p] * 3, c_int64, c_void_p)),
     "zoofleet_encode_flow": (c_int32, (c_void_p, *[c_int64] * 4, c_int32, c_void_p, c_void_p)),
     "zoofleet_correlation_lookup": (c_int32, (*_CORRELATION, c_int32, c_void_p)),
     "zoofleet_correlation_lookup_backward": (c_int32, (*_CORRELATION, c_void_p, c_int32, *_GRADIENTS)),

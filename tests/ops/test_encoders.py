@@ -74,8 +74,7 @@ def test_label_maps_equal_those_of_numpy(classes):
     maps += [rng.integers(classes, size=(1, width), dtype=np.uint8).repeat(2, axis=0) for width in widths]
     skewed = np.arange(19, dtype=np.uint8).repeat(2 ** np.arange(19))  # its best code is too long for the format
     maps.append(np.stack([skewed, skewed * 0 + 255], axis=1).reshape(1, -1))
-    starts, flat = np.cumsum([0, *(each.size for each in maps)]), np.concatenate([each.ravel() for each in maps])
-    found = _encoders.encode_label_maps(flat, [(starts[at], *each.shape) for at, each in enumerate(maps)])
+    found = _encoders.encode_label_maps([torch.tensor(each) for each in maps])
     for labels, encoded in zip(maps, found, strict=True):
         reference = EncodedMap.of(labels)
         assert encoded.pixel_counts == reference.pixel_counts == np.bincount(labels.ravel()).tolist()
@@ -83,17 +82,22 @@ def test_label_maps_equal_those_of_numpy(classes):
         assert ours == theirs and encoded.is_whole()
         np.testing.assert_array_equal(encoded.decode(), labels)
     with pytest.raises(InternalError):
-        _encoders.encode_label_maps(flat, [(1, 1, flat.size)])
+        _encoders.encode_label_maps([torch.empty(0, 1, dtype=torch.uint8)])
 
 
 @pytest.mark.slow
 @pytest.mark.sanitizer
 @pytest.mark.parametrize(
-    ("source", "tests"),
-    [("paste_masks.cpp", "pasted"), ("prototype_masks.cpp", "prototype"), ("label_maps.cpp", "label_maps")],
+    ("source", "tests", "count"),
+    [
+        ("paste_masks.cpp", "pasted", 3),
+        ("prototype_masks.cpp", "prototype", 3),
+        ("label_maps.cpp", "label_maps", 3),
+        ("flows.cpp", "flow", 7),
+    ],
 )
-def test_sanitizers_find_nothing(tmp_path, source, tests):
-    emulated.assert_pass_sanitized(tmp_path, source, 3, __file__, "-k", f"{tests} and not sanitizers")
+def test_sanitizers_find_nothing(tmp_path, source, tests, count):
+    emulated.assert_pass_sanitized(tmp_path, source, count, __file__, "-k", f"{tests} and not sanitizers")
 
 
 @pytest.mark.parametrize("as_halves", [False, True])

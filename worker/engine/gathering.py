@@ -65,9 +65,10 @@ class Gathering:
 
 def joined(parts: Sequence[Part]) -> Part:
     """Concatenate batches whose outputs have `offsets`."""
-    offsets = [0]
     works: list[tuple[Work, int]] = []
+    start = 0
     for outputs, rows in parts:
-        works += [(work, len(offsets) - 1 + index) for work, index in rows]
-        offsets += [offsets[-1] + end for end in (outputs.offsets or ())[1:]]
-    return Stacked(Stacked.joined([outputs.tensors for outputs, _ in parts]).tensors, offsets), works
+        works += [(work, start + index) for work, index in rows]
+        start += len(outputs)
+    first, *others = (outputs for outputs, _ in parts)
+    return first.followed_by(others), works

@@ -76,7 +76,7 @@ def _file_of(flow: vision_pb2.Flow) -> bytes:
 
 def unpacked(blocks: Sequence[memoryview]) -> bytes:
     """Return the file that an output has for the blocks of an attachment. Raises DataLossError if they are damaged."""
-    if blocks[0][:4] != flows.PACKED_MAGIC:
+    if bytes(blocks[0][:4]) != flows.PACKED_MAGIC:
         return joined(b"", blocks)
     try:
         return flows.unpack_flo(joined(b"", blocks) if len(blocks) > 1 else blocks[0])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final, TypeAlias
 
 import torch
@@ -50,6 +51,6 @@ def checked(forward: Callable[[], _Outputs], transfer: Transfer) -> Callable[[],
         results = list(wait())
         if sums and not math.isfinite(results.pop()["sum"]):
             raise FloatingPointError("float16 overflowed")
-        return Stacked(results[0], outputs.offsets) if isinstance(outputs, Stacked) else results
+        return replace(outputs, tensors=results[0]) if isinstance(outputs, Stacked) else results
 
     return wait_and_check

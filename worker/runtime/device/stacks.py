@@ -5,7 +5,7 @@ Each call of torch hands the GIL over, so an item gets a tensor of its own only 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
@@ -112,6 +112,23 @@ class Stacked(Sequence[Mapping[str, Tensor]]):
         last = len(self) - 1
         return iter([Row(self, index, index == last) for index in range(last + 1)])
 
+    @property
+    def names(self) -> Collection[str]:
+        """The names of each item's outputs."""
+        return self.tensors.keys()
+
+    def value(self, name: str, item: int) -> Tensor:
+        """Return one output of one item."""
+        tensor, offsets = self.tensors[name], self.offsets
+        return tensor[item] if offsets is None else tensor[offsets[item] : offsets[item + 1]]
+
+    def followed_by(self, others: Sequence[Stacked]) -> Stacked:
+        """Concatenate batches of one task that have `offsets`."""
+        offsets = [0]
+        for outputs in (self, *others):
+            offsets += [offsets[-1] + end for end in (outputs.offsets or ())[1:]]
+        return Stacked(Stacked.joined([outputs.tensors for outputs in (self, *others)]).tensors, offsets)
+
     def array(self, name: str, items: list[int]) -> npt.NDArray[Any]:
         """Return a copy of some items' rows of a tensor, which must be on the CPU. The items are in order."""
         values = self.tensors[name].numpy()
@@ -120,6 +137,33 @@ class Stacked(Sequence[Mapping[str, Tensor]]):
         if (offsets := self.offsets) is not None:
             items = [row for item in items for row in range(offsets[item], offsets[item + 1])]
         return values[items]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Apart(Stacked):
+    """The only output of N items, which is large and has a shape of its own. `tensors` has it by position."""
+
+    name: str = ""
+
+    @classmethod
+    def of(cls, name: str, tensors: Sequence[Tensor]) -> Apart:
+        """Make one of each item's tensor, without a copy."""
+        return cls({str(item): tensor for item, tensor in enumerate(tensors)}, range(len(tensors) + 1), name)
+
+    @property
+    def names(self) -> Collection[str]:
+        """The one name."""
+        return (self.name,)
+
+    def value(self, name: str, item: int) -> Tensor:
+        """Return an item's tensor."""
+        if name != self.name:
+            raise KeyError(name)
+        return self.tensors[str(item)]
+
+    def followed_by(self, others: Sequence[Stacked]) -> Apart:
+        """Put the items of batches together, without a copy."""
+        return Apart.of(self.name, [tensor for outputs in (self, *others) for tensor in outputs.tensors.values()])
 
 
 class Row(Mapping[str, Tensor]):
@@ -133,11 +177,10 @@ class Row(Mapping[str, Tensor]):
         self.is_last = is_last
 
     def __getitem__(self, name: str) -> Tensor:
-        tensor, offsets = self.batch.tensors[name], self.batch.offsets
-        return tensor[self.index] if offsets is None else tensor[offsets[self.index] : offsets[self.index + 1]]
+        return self.batch.value(name, self.index)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self.batch.tensors)
+        return iter(self.batch.names)
 
     def __len__(self) -> int:
-        return len(self.batch.tensors)
+        return len(self.batch.names)

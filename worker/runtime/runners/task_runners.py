@@ -11,6 +11,7 @@ from types import MappingProxyType
 from typing import Any, Final, cast, final
 
 import numpy as np
+import torch
 from PIL import Image
 from torch import Tensor, nn
 
@@ -32,7 +33,7 @@ from zoofleet.models.ops._batches import Resizing
 from zoofleet.models.ops._bytes import resize_like_torch
 from zoofleet.models.ops._encoders import encode_label_maps, paste_batch
 from zoofleet.models.segmentation import Segmenter
-from zoofleet.worker.runtime.device.stacks import Stacked
+from zoofleet.worker.runtime.device.stacks import Apart, Stacked
 from zoofleet.worker.runtime.images.image_decoding import full_size_limit
 from zoofleet.worker.runtime.images.jpeg_runs import Size
 from zoofleet.worker.runtime.images.yuv import resized_from_yuv
@@ -128,7 +129,7 @@ class _SegmentRunner(Runner[NoOptions]):
         return maps
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
-        return Stacked.joined([{"label_map": each.flatten()} for each in self._label_maps(batch, plan)])
+        return Apart.of("label_map", self._label_maps(batch, plan))
 
     def _label_maps(self, batch: Sequence[Prepared], plan: Plan) -> list[Tensor]:
         """Return each item's labels, uint8 (H, W) at its reduced size if it has one."""
@@ -140,20 +141,16 @@ class _SegmentRunner(Runner[NoOptions]):
     def finish_batch(
         self, batch: Sequence[Prepared], outputs: Stacked, items: list[int], options: NoOptions
     ) -> LabelMapBatch:
-        pixels, offsets = outputs.tensors["label_map"].numpy(), outputs.offsets or ()
-        placed = list(zip(batch, items, strict=True))
-        maps = encode_label_maps(
-            pixels, [(offsets[at], *each.image_size) for each, at in placed if not each.reduced_size]
-        )
-        for position, (each, at) in enumerate(placed):
+        placed = [(each, outputs.value("label_map", at)) for each, at in zip(batch, items, strict=True)]
+        maps = encode_label_maps([labels for each, labels in placed if not each.reduced_size])
+        for position, (each, labels) in enumerate(placed):
             if each.reduced_size:  # enlarged only here and one by one, so that no full-size maps wait in memory
-                reduced = Image.fromarray(pixels[offsets[at] : offsets[at + 1]].reshape(each.reduced_size))
-                labels = np.asarray(reduced.resize(each.image_size[::-1], Image.Resampling.NEAREST))
-                maps[position:position] = encode_label_maps(labels, [(0, *each.image_size)])
+                enlarged = Image.fromarray(labels.numpy()).resize(each.image_size[::-1], Image.Resampling.NEAREST)
+                maps[position:position] = encode_label_maps([torch.from_numpy(np.array(enlarged))])
         return LabelMapBatch(maps, self.categories)
 
     def finish(self, prepared: Prepared, raw: Raw, options: NoOptions) -> Outcome:
-        return self.finish_batch([prepared], Stacked.joined([raw]), [0], options).outcome(0)
+        return self.finish_batch([prepared], Apart.of("label_map", [raw["label_map"]]), [0], options).outcome(0)
 
 
 class _DetectRunner(Runner[_DetectOptions]):

@@ -6,7 +6,6 @@ import hashlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import astuple
 from functools import partial
 from typing import Any, Final
 
@@ -19,6 +18,7 @@ from zoofleet._outputs.base import Layout
 from zoofleet._outputs.delta.data_files import KEY_COLUMNS, key_of, model_part, table_batches
 from zoofleet._outputs.delta.job_markers import END
 from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST, DataFile, Snapshot
+from zoofleet._outputs.delta.statistics import has_time
 from zoofleet._outputs.parts import in_parallel, with_files
 from zoofleet._outputs.updates.identity import ENTRY_KEYS, Entry, model_name_of
 from zoofleet._outputs.updates.precedence import conclusive_rows, keeps_stored, kept_notice
@@ -29,6 +29,7 @@ from zoofleet._wire.names import job_name
 from zoofleet._wire.sources import uri_name
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.outputs.amend import Requeued
+from zoofleet.scheduler.outputs.delta.clustering import LARGE_BYTES, in_order
 from zoofleet.scheduler.outputs.delta.columns import Carried, Refill
 from zoofleet.scheduler.outputs.delta.history import collect_attachments, ended_jobs, newer_jobs
 from zoofleet.scheduler.outputs.delta.overlap import FingerprintSet, OverlapIndex
@@ -114,7 +115,7 @@ class JobTable:
             requeued = Requeued(results, of_frames=frames is not None)
             name = self._name([file]) + END * part.last
             self.table.delete(self._commit(name, lambda now, change: self._amend(now, change, file, requeued)).obsolete)
-            return {"file": astuple(file), "committed": True}
+            return {"file": _entry(file), "committed": True}
         return self.add_file(earlier, file, waits=part.last)
 
     def add_file(self, earlier: Sequence[PartEntry], file: DataFile, *, waits: bool = False) -> PartEntry:
@@ -123,11 +124,11 @@ class JobTable:
         # Commits get rarer as the job grows, which keeps their cost linear. Videos are replaced whole, at the end.
         is_early = 4 * len(waiting) <= len(earlier) - len(waiting) and not self._is_due(earlier)
         if waits or self._layout.of_frames or is_early:
-            return {"file": astuple(file), "committed": False}
+            return {"file": _entry(file), "committed": False}
         change = self._commit(self._name(waiting), lambda now, change: self._merge(now, change, waiting))
         # Obsolete files stay until the end, because a restored Redis may still count on them.
         return {
-            "file": astuple(file),
+            "file": _entry(file),
             "committed": True,
             "time": time.time(),
             "kept": change.kept_rows,
@@ -145,6 +146,8 @@ class JobTable:
         if self._job.spec.output.amends or not (parts or self._succeeded):
             return Ending()
         self.table.ensure()
+        if self.table.is_timed:
+            self._commit(f"zoofleet/{job_name(self._job.job_id)}/statistics", self.table.add_statistics)
         waiting = _uncommitted(parts)
         pruner = None if inventory is None else Pruner(self._job, inventory, inputs, self.table.folder)
 
@@ -327,7 +330,12 @@ class JobTable:
             return map(final_keys.get, pc.if_else(rows["frame"].is_valid(), rows[KEY], None).to_pylist())
 
         unchanged = {key for key, final in final_keys.items() if key == final} - videos.rowless
-        stays = {file: file.rows >= _SMALL_ROWS and keys <= unchanged for file, keys in videos.by_file.items()}
+        is_timed = self.table.is_timed and has_time(snapshot.schema)
+        staged = in_order(map(snapshot.measured, staged)) if is_timed else staged
+        stays = {
+            file: keys <= unchanged and (file.size >= LARGE_BYTES if is_timed else file.rows >= _SMALL_ROWS)
+            for file, keys in videos.by_file.items()
+        }
         copied = [file for file in staged if not stays[file]]
         copies = self._with_keys(snapshot, change, copied, keys_of, self._manifest or None)
         return [*filter(stays.get, staged), *copies], videos.emptied()
@@ -389,6 +397,10 @@ def _with_row_name(data: bytes) -> bytes:
     """Replace a serialized result's id with its `Source.row_name`, if it has one."""
     name = vision_pb2.Result.FromString(data).source.row_name
     return data + vision_pb2.Result(item_id=name).SerializeToString() if name else data
+
+
+def _entry(file: DataFile) -> tuple[str, int, int]:
+    return file.name, file.size, file.rows
 
 
 def _uncommitted(parts: Sequence[PartEntry]) -> list[DataFile]:

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from zoofleet._inputs.reading.guard import WITHIN_BUDGET
 from zoofleet._outputs.base import Layout
-from zoofleet._outputs.delta.data_files import KEY_COLUMNS, encode_data_file, table_schema
+from zoofleet._outputs.delta.data_files import KEY_COLUMNS, DataFileWriter, table_schema
 from zoofleet._outputs.delta.log import (
     JOB,
     KEY,
@@ -26,15 +26,14 @@ from zoofleet._outputs.delta.log import (
     has_table,
     read_snapshot,
 )
+from zoofleet._outputs.delta.statistics import TIME, has_time
 from zoofleet._outputs.records import column_keys
 from zoofleet._outputs.updates.identity import ENTRY_KEYS
 from zoofleet._values.recordings import has_time_range
 from zoofleet.errors import AbortedError, AlreadyExistsError, ZoofleetError
+from zoofleet.scheduler.outputs.delta.clustering import LARGE_BYTES, clustered, in_order
 from zoofleet.scheduler.outputs.delta.rows import Mask
 from zoofleet.scheduler.outputs.folder import Folder
-
-_FILE_BYTES: Final = 32 * 1024 * 1024
-"""Bytes of rows in memory at which a rewritten file is split."""
 
 _ATTEMPTS: Final = 10
 
@@ -52,6 +51,7 @@ class Change:
         removed_rows: the rows that it replaces or removes.
         kept_rows: the job's results that it drops in favor of stored ones.
         is_forced: whether to commit it even if it has no files.
+        changes_rows: False if it only moves rows between files.
     """
 
     added: list[DataFile] = field(default_factory=list)
@@ -62,6 +62,7 @@ class Change:
     removed_rows: int = 0
     kept_rows: int = 0
     is_forced: bool = False
+    changes_rows: bool = True
 
     @property
     def replaced_rows(self) -> int:
@@ -76,11 +77,15 @@ class Table:
         folder: the table's folder.
         layout: the job's layout.
         report: called with the outcome of each commit, and its change.
+
+    Attributes:
+        is_timed: whether the job's rows are those of recordings, whose data files have statistics.
     """
 
     def __init__(self, folder: Folder, layout: Layout, report: Callable[[str, Change], None] | None = None) -> None:
         self.folder = folder
         self.schema = table_schema(layout)
+        self.is_timed = any(task.video.HasField("recording") for task in layout.tasks) and has_time(self.schema)
         keys = column_keys(tuple(column.name for column in layout.columns))
         self._passed = dict(zip(keys, layout.columns, strict=True))
         has_range = any(has_time_range(task.video.recording) for task in layout.tasks)
@@ -111,8 +116,10 @@ class Table:
                 raise AlreadyExistsError(f"it has {other[:200]!r}, but no Delta table; choose an empty folder")
         with self.snapshot() as snapshot:
             self._changed_columns(snapshot)
-            for batch in snapshot.scan([KEY]) if rows else ():
-                check_keys(batch)
+            # Other writers give no statistics to the late columns of a recording.
+            for file in (file for file in snapshot.files if rows and not file.statistics.is_complete):
+                for batch in snapshot.batches(file, [KEY]):
+                    check_keys(batch)
         return True
 
     def ensure(self) -> None:
@@ -147,20 +154,38 @@ class Table:
         return absent, wider
 
     def write_file(self, batches: Iterable[Any], prefix: str) -> DataFile:
-        """Write record batches as a data file, whose name is a prefix and a hash of its content."""
-        data, rows = encode_data_file(batches, self.schema)
-        file = DataFile(f"{prefix}-{hashlib.sha256(data).hexdigest()[:16]}.parquet", len(data), rows)
+        """Write record batches of the job's columns as a data file, named by a prefix and a hash of its content."""
+        writer = DataFileWriter(self.schema)
+        for batch in batches:
+            writer.add(batch)
+        data = writer.finish()
+        file = DataFile(f"{prefix}-{hashlib.sha256(data).hexdigest()[:16]}.parquet", len(data), writer.rows)
         self.folder.write(file.name, data)
         return file
 
     def write_copy(self, batches: Iterable[Any], change: Change) -> list[DataFile]:
-        """Write record batches as new data files of bounded size."""
+        """Write record batches as new data files of bounded size, with statistics if the rows have a time."""
         files = []
-        for group in _groups(batches):
-            files.append(self.write_file(group, f"copy-{uuid.uuid4().hex}"))
+        for writer in clustered(batches, by_time=self.is_timed):
+            data = writer.finish()
+            files.append(DataFile(f"copy-{uuid.uuid4().hex}.parquet", len(data), writer.rows, writer.statistics))
             change.scratch.append(files[-1].name)
-            group.clear()
+            self.folder.write(files[-1].name, data)
         return files
+
+    def add_statistics(self, snapshot: Snapshot, change: Change) -> None:
+        """Plan a commit that gives all data files statistics, and clusters the small ones that have a time.
+
+        Large files are those of a compaction, which would be undone every time if they were rewritten.
+        """
+        if not has_time(snapshot.schema):
+            return
+        change.changes_rows = False
+        files = [snapshot.measured(file) for file in snapshot.files if not file.statistics.is_complete]
+        for file in in_order(files):
+            is_kept = file.size >= LARGE_BYTES or file.statistics.is_null(TIME)
+            (change.added if is_kept else change.removed).append(file)
+        change.added += self.write_copy((rows for file in change.removed for rows in snapshot.batches(file)), change)
 
     def without(
         self,
@@ -226,7 +251,10 @@ class Table:
                     self.delete(change.scratch)
                     return change
                 commit, *checkpoint = altered or snapshot.next_commit(
-                    change.added, change.removed, (transaction, change.pruned_rows, time)
+                    change.added,
+                    change.removed,
+                    (transaction, change.pruned_rows, time),
+                    changes_rows=change.changes_rows,
                 )
             if not self.folder.create(*commit):
                 self._report("conflict", change)
@@ -281,17 +309,3 @@ def _widens(narrow: pa.DataType, wide: pa.DataType) -> bool:
 def _holds(stored: pa.DataType, ours: pa.DataType) -> bool:
     """Return whether a table's column can take the job's values of another type. A cast checks each of them."""
     return _widens(ours, stored) or bool(pa.types.is_integer(stored) and pa.types.is_integer(ours))
-
-
-def _groups(batches: Iterable[Any]) -> Iterator[list[Any]]:
-    group: list[Any] = []
-    size = 0
-    for batch in batches:
-        if size >= _FILE_BYTES:
-            yield group
-            group, size = [], 0
-        if batch.num_rows:
-            group.append(batch)
-            size += batch.nbytes
-    if group:
-        yield group

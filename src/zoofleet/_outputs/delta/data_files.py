@@ -12,6 +12,7 @@ from pyarrow import parquet
 
 from zoofleet._outputs.base import Layout
 from zoofleet._outputs.delta.log import CHECKPOINT, JOB, KEY, MANIFEST
+from zoofleet._outputs.delta.statistics import Statistics, StatisticsBuilder, has_time
 from zoofleet._outputs.parquet import batches_of, schema_of
 from zoofleet._outputs.updates.identity import ENTRY_KEYS, hashed, item_key, unversioned
 
@@ -64,13 +65,62 @@ def with_table_columns(batch: pa.RecordBatch, layout: Layout, job: str, manifest
 
 
 def encode_data_file(batches: Iterable[Any], schema: pa.Schema) -> tuple[bytes, int]:
-    """Return a data file with record batches, or with `schema` if there are none, and its number of rows."""
-    batches = list(batches)
-    rows = pa.Table.from_batches(batches, None if batches else schema)
-    # Keys come last, next to the footer, so that reading ahead in a bucket does not fetch the whole file.
-    last = dict.fromkeys((*ENTRY_KEYS, *KEY_COLUMNS))
-    rows = rows.select([*(name for name in rows.column_names if name not in last), *last])
-    texts = [each.name for each in rows.schema if each.type == pa.string()]
-    buffer = io.BytesIO()
-    parquet.write_table(rows, buffer, use_dictionary=texts)
-    return buffer.getvalue(), rows.num_rows
+    """Return a data file with record batches of a schema, and its number of rows."""
+    file = DataFileWriter(schema)
+    for batch in batches:
+        file.add(batch)
+    return file.finish(), file.rows
+
+
+class DataFileWriter:
+    """Encodes record batches of one `pyarrow.Schema` as a data file in memory.
+
+    Attributes:
+        rows: the number of rows so far.
+        waiting_bytes: the memory of those that are not encoded yet.
+    """
+
+    def __init__(self, schema: pa.Schema) -> None:
+        self.rows = self.waiting_bytes = 0
+        self._schema = schema
+        self._waiting: list[Any] = []
+        self._statistics = StatisticsBuilder() if has_time(schema) else None
+        # Keys come last, next to the footer, so that reading ahead in a bucket does not fetch the whole file.
+        last = dict.fromkeys((*ENTRY_KEYS, *KEY_COLUMNS))
+        self._order = [*(name for name in schema.names if name not in last), *last]
+        texts = [each.name for each in schema if each.type == pa.string()]
+        self._buffer = io.BytesIO()
+        self._writer = parquet.ParquetWriter(
+            self._buffer, pa.schema(map(schema.field, self._order)), use_dictionary=texts
+        )
+
+    @property
+    def encoded_bytes(self) -> int:
+        """The size of the file so far."""
+        return self._buffer.tell()
+
+    @property
+    def statistics(self) -> Statistics:
+        """Those of the encoded rows."""
+        return self._statistics.build() if self._statistics else Statistics()
+
+    def add(self, batch: Any) -> None:
+        """Take a record batch."""
+        self._waiting.append(batch)
+        self.rows += batch.num_rows
+        self.waiting_bytes += batch.nbytes
+
+    def flush(self) -> None:
+        """Encode the waiting rows as a row group."""
+        rows = pa.Table.from_batches(self._waiting, self._schema)
+        self._waiting, self.waiting_bytes = [], 0
+        if self._statistics:
+            self._statistics.add(rows)
+        self._writer.write_table(rows.select(self._order))
+
+    def finish(self) -> bytes:
+        """Return the whole file."""
+        if self._waiting or not self.rows:
+            self.flush()
+        self._writer.close()
+        return self._buffer.getvalue()

@@ -7,13 +7,14 @@ and the caller's functions read and write the table, under their own rules and c
 from __future__ import annotations
 
 import json
+import math
 import re
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
@@ -32,6 +33,7 @@ from zoofleet._outputs.delta.log_copy import (
     damage,
     listed_checkpoints,
 )
+from zoofleet._outputs.delta.statistics import COLUMNS, Statistics, StatisticsBuilder
 from zoofleet._outputs.guard import UNLIMITED, Guard
 from zoofleet._outputs.parquet import schema_of
 from zoofleet._outputs.updates.entry_blocks import EntryBlock, in_blocks
@@ -57,6 +59,20 @@ class DataFile:
     name: str
     size: int
     rows: int
+    statistics: Statistics = field(default=Statistics(), compare=False, repr=False)
+
+    def may_hold(self, camera: str | None = None, since: float = -math.inf, until: float = math.inf) -> bool:
+        """Return whether the file may have rows of a camera in a time range. True if its statistics do not tell.
+
+        Errors have no time. They are in the file of the frames around them, or in one that matches every range.
+
+        Args:
+            camera: a camera's name; empty for rows without one, and None for any.
+            since: the start of the range, in seconds since the epoch.
+            until: its exclusive end.
+        """
+        first, last = self.statistics.times
+        return since <= last and first < until and (camera is None or self.statistics.may_have("camera", camera))
 
 
 def require_deltalake(where: str = "") -> None:
@@ -94,7 +110,7 @@ def read_snapshot(
     with tempfile.TemporaryDirectory(prefix="zoofleet-delta-") as folder, guard.memory("its log") as charge:
         copy = LogCopy(opener, Path(folder), guard, charge)
         copy.make(lister, version)
-        yield Snapshot(opener, Path(folder), guard, copy.transactions)
+        yield Snapshot(opener, Path(folder), guard, copy)
 
 
 def read_entries(opener: Opener, lister: Lister, guard: Guard = UNLIMITED) -> Iterator[EntryBlock]:
@@ -200,14 +216,14 @@ class Snapshot:
         transactions: as in `LogCopy`.
     """
 
-    def __init__(self, opener: Opener, copy: Path, guard: Guard, transactions: dict[str, tuple[int, int]]) -> None:
+    def __init__(self, opener: Opener, copy: Path, guard: Guard, log: LogCopy) -> None:
         import pyarrow as pa
         from deltalake import DeltaTable
 
         self._opener = opener
         self._copy = copy
         self._guard = guard
-        self.transactions = transactions
+        self.transactions = log.transactions
         with damage("its log"):
             self._table = DeltaTable(copy)
             check_readable(self._table)
@@ -219,7 +235,17 @@ class Snapshot:
             wanted = ("path", "size_bytes", "num_records", "modification_time", "partition", "deletion_vector")
             actions = actions.select([name for name in wanted if name in actions.column_names])
             added = actions.sort_by([("modification_time", "ascending"), ("path", "ascending")]).to_pylist()
-        self.files = [DataFile(unquote(row["path"]), row["size_bytes"], row["num_records"] or 0) for row in added]
+        # With column mapping, the names in statistics may be those of other columns.
+        known = {} if self.is_mapped else {unquote(path): text for path, text in log.statistics.items()}
+        self.files = [
+            DataFile(
+                name := unquote(row["path"]),
+                row["size_bytes"],
+                row["num_records"] or 0,
+                Statistics(known.get(name, "")),
+            )
+            for row in added
+        ]
         self.partitions = {unquote(row["path"]): row.get("partition") or {} for row in added}
         self.vectors = {unquote(row["path"]): row["deletion_vector"] for row in added if row.get("deletion_vector")}
         for file in self.files:
@@ -239,6 +265,15 @@ class Snapshot:
         with damage(file.name), self._guard.memory("a deletion vector") as charge:
             charge(max(file.rows, 0) + max(vector["sizeInBytes"], 0))
             return deleted_rows(vector, file.rows, self._opener)
+
+    def measured(self, file: DataFile) -> DataFile:
+        """Return a data file with complete statistics, and read it if it has none. The schema must have a time."""
+        if file.statistics.is_complete:
+            return file
+        builder = StatisticsBuilder()
+        for rows in self.batches(file, [name for name in COLUMNS if name in self.stored]):
+            builder.add(rows)
+        return replace(file, statistics=builder.build())
 
     def scan(self, columns: Sequence[str] | None = None) -> Iterator[Any]:
         """Yield the `batches` of all data files."""
@@ -276,18 +311,24 @@ class Snapshot:
                 yield rows if deleted is None else rows.filter(~deleted[start - size : start])
 
     def next_commit(
-        self, added: Sequence[DataFile], removed: Sequence[DataFile], transaction: tuple[str, int, int]
+        self,
+        added: Sequence[DataFile],
+        removed: Sequence[DataFile],
+        transaction: tuple[str, int, int],
+        *,
+        changes_rows: bool = True,
     ) -> list[tuple[str, bytes]]:
         """Return the files of the next version, by name and content, without writing them to the table.
 
         The first is the commit, which must not replace an existing file. A checkpoint may follow. `transaction` is
-        an application ID, with its number and time.
+        an application ID, with its number and time. Without `changes_rows`, readers of changes skip the commit.
         """
         from deltalake import CommitProperties, Transaction
         from deltalake.transaction import RemoveAction
 
         now = round(time.time() * 1000)
-        actions = [*_additions(added), *(RemoveAction(file.name, True, now, file.size, {}) for file in removed)]
+        actions = _additions(added, changes_rows=changes_rows)
+        actions += [RemoveAction(file.name, changes_rows, now, file.size, {}) for file in removed]
         properties = CommitProperties(app_transactions=[Transaction(*transaction)])
         with damage("its log"):
             self._table.create_write_transaction(
@@ -317,11 +358,16 @@ class Snapshot:
         return [(name, (self._copy / name).read_bytes()) for name in names]
 
 
-def _additions(files: Sequence[DataFile]) -> list[Any]:
+def _additions(files: Sequence[DataFile], *, changes_rows: bool = True) -> list[Any]:
     from deltalake.transaction import AddAction
 
     now = round(time.time() * 1000)
-    return [AddAction(file.name, file.size, {}, now, True, json.dumps({"numRecords": file.rows})) for file in files]
+    return [
+        AddAction(
+            file.name, file.size, {}, now, changes_rows, file.statistics.text or json.dumps({"numRecords": file.rows})
+        )
+        for file in files
+    ]
 
 
 def _keeping_logs() -> dict[str, Any]:

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
+from zoofleet._outputs.delta.statistics import TIME
 from zoofleet._outputs.guard import Charge, Guard
 from zoofleet.errors import (
     FailedPreconditionError,
@@ -55,6 +56,8 @@ class LogCopy:
 
     Attributes:
         transactions: the number and the time, in milliseconds, that are stored under each application ID.
+        statistics: the `stats` of the data files that have some for a time, by their paths in the log. `deltalake`
+            reports only those of a table's first 32 columns.
     """
 
     def __init__(self, opener: Opener, target: Path, guard: Guard, charge: Charge) -> None:
@@ -64,6 +67,7 @@ class LogCopy:
         self._charge = charge
         self._files = self._schema_objects = 0
         self.transactions: dict[str, tuple[int, int]] = {}
+        self.statistics: dict[str, str] = {}
 
     def make(self, lister: Lister, last: int) -> None:
         """Copy the log up to the version `last`, or to its end."""
@@ -116,8 +120,21 @@ class LogCopy:
         self._charge(_JSON_COPIES * len(text))
         self._schema_objects = max(self._schema_objects, text.count("{"))
 
+    def _note_file(self, path: str, statistics: object) -> None:
+        self._files += 1
+        if isinstance(statistics, str) and f'"{TIME}"' in statistics and len(statistics) <= _BLOCK_BYTES:
+            self.statistics[path] = statistics
+
+    def _note_files(self, actions: Any) -> None:
+        """Take the `add` actions of a checkpoint, as an Arrow array."""
+        has_statistics = actions.type.get_field_index("stats") >= 0
+        statistics = actions.field("stats").to_pylist() if has_statistics else [None] * len(actions)
+        for path, each in zip(actions.field("path").to_pylist(), statistics, strict=True):
+            self._note_file(path, each)
+
     def _note(self, action: Mapping[str, Any]) -> None:
-        self._files += action.get("add") is not None
+        if (added := action.get("add")) is not None:
+            self._note_file(added["path"], added.get("stats"))
         if metadata := action.get("metaData"):
             self._note_schema(metadata["schemaString"])
         if transaction := action.get("txn"):
@@ -170,7 +187,7 @@ class LogCopy:
                     self._charge(_LOG_COPIES * batch.nbytes + 256 * batch.num_columns)
                     for column, values in zip(batch.schema.names, batch.columns, strict=True):
                         if column == "add":
-                            self._files += len(values) - values.null_count
+                            self._note_files(values.drop_null())
                         elif column in ("metaData", "txn"):
                             for value in values.drop_null().to_pylist():
                                 self._note({column: value})

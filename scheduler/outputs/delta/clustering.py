@@ -1,0 +1,84 @@
+"""Divides rows into data files. Those of recordings get one camera, one model and a few hours each."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
+
+from zoofleet._outputs.delta.data_files import DataFileWriter
+from zoofleet._outputs.delta.log import DataFile
+from zoofleet._outputs.delta.statistics import TIME
+
+LARGE_BYTES: Final = 8 * 1024 * 1024
+"""The size from which a data file is not worth merging with others."""
+
+_PERIOD_SECONDS: Final = 6 * 3600
+"""Shorter periods make the log longer, and longer ones make a report of one day read more of other days."""
+
+_WAITING_BYTES: Final = 32 * 1024 * 1024
+"""Rows in memory, of all files together, at which some are encoded. A file without times then ends."""
+
+_FILE_BYTES: Final = 32 * 1024 * 1024
+_OPEN_BYTES: Final = 96 * 1024 * 1024
+_OPEN_FILES: Final = 256
+"""Limits for the encoded bytes of one file, and for all files that may still get rows."""
+
+_Group = tuple[str, str, int | None]
+"""A camera, a model's name, and the number of a period."""
+
+_UNTIMED: Final[_Group] = ("", "", None)
+
+
+def in_order(files: Iterable[DataFile]) -> list[DataFile]:
+    """Sort data files with statistics into the best order for `clustered`."""
+    return sorted(files, key=lambda file: (file.statistics.texts("camera")[0], file.statistics.times))
+
+
+def clustered(batches: Iterable[Any], *, by_time: bool) -> Iterator[DataFileWriter]:
+    """Yield files with the rows of record batches.
+
+    Args:
+        batches: the rows. They make the fewest files if each camera's come in order of time.
+        by_time: whether they are those of recordings, with a `time`.
+    """
+    files: dict[_Group, DataFileWriter] = {}  # the least recently used comes first
+    periods: dict[str, int] = {}
+    for batch in filter(len, batches):
+        for group, rows in _grouped(batch, periods) if by_time else [(_UNTIMED, batch)]:
+            files[group] = files.pop(group, None) or DataFileWriter(rows.schema)
+            files[group].add(rows)
+        while sum(file.waiting_bytes for file in files.values()) >= _WAITING_BYTES:
+            group = max(files, key=lambda each: files[each].waiting_bytes)
+            files[group].flush()
+            if group[2] is None or files[group].encoded_bytes >= _FILE_BYTES:
+                yield files.pop(group)
+        while len(files) > _OPEN_FILES or sum(file.encoded_bytes for file in files.values()) > _OPEN_BYTES:
+            yield files.pop(next(iter(files)))
+    yield from files.values()
+
+
+def _grouped(rows: Any, periods: dict[str, int]) -> Iterator[tuple[_Group, Any]]:
+    """Split a batch. Errors have no time, and stay with their neighbors; `periods` has each camera's latest."""
+    for camera, of_camera in _split(rows, "camera"):
+        for model, own in _split(of_camera, "model_name"):
+            timed = np.flatnonzero(own[TIME].is_valid())
+            if not len(timed):
+                yield (camera, model, periods.get(camera)), own
+                continue
+            before = (np.searchsorted(timed, np.arange(len(own)), "right") - 1).clip(0)
+            numbers = own[TIME].drop_null().cast(pa.int64()).to_numpy()[before] // (_PERIOD_SECONDS * 10**6)
+            periods[camera] = int(numbers[-1])
+            for number in np.unique(numbers).tolist():
+                yield (camera, model, number), own.filter(numbers == number)
+
+
+def _split(rows: Any, column: str) -> Iterator[tuple[str, Any]]:
+    if column not in rows.column_names:
+        yield "", rows
+        return
+    encoded = rows[column].fill_null("").dictionary_encode()
+    for place, value in enumerate(encoded.dictionary.to_pylist()):
+        yield value, rows if len(encoded.dictionary) == 1 else rows.filter(encoded.indices.to_numpy() == place)

@@ -1,0 +1,115 @@
+"""The statistics of a data file in a Delta log, by which readers skip the files of other cameras and times."""
+
+from __future__ import annotations
+
+import json
+import math
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from typing import Any, Final
+
+TIME: Final = "time"
+_TEXTS: Final = ("camera", "video", "model_name")
+COLUMNS: Final = (TIME, *_TEXTS)
+"""The columns for which Zoofleet writes statistics, in tables that have a `time`."""
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_PREFIX_LENGTH: Final = 32
+"""Other writers may truncate a string to this length."""
+
+
+class Statistics:
+    """The `stats` of a data file, as JSON. Whatever is missing or malformed rules nothing out."""
+
+    def __init__(self, text: str = "") -> None:
+        self.text = text
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether they cover all `COLUMNS`."""
+        return all(self.is_null(name) or self._bounds(name) for name in COLUMNS)
+
+    @cached_property
+    def times(self) -> tuple[float, float]:
+        """Inclusive bounds of the rows' times, in seconds since the epoch. Infinite if no time is known."""
+        with suppress(ValueError, OverflowError):
+            first, last = map(datetime.fromisoformat, self._bounds(TIME) or ())
+            if first.tzinfo and last.tzinfo:
+                return first.timestamp(), last.timestamp() + 0.001  # Delta truncates to milliseconds
+        return -math.inf, math.inf
+
+    def is_null(self, column: str) -> bool:
+        """Return whether a column is known to be null in every row."""
+        nulls = self._value("nullCount", column)
+        return nulls is not None and nulls == self._parsed.get("numRecords")
+
+    def texts(self, column: str) -> tuple[str, str]:
+        """Return inclusive bounds of a string column's values."""
+        low, high = self._bounds(column) or ("", None)
+        return low, high if high is not None and len(high) != _PREFIX_LENGTH else f"{high or ''}\U0010ffff"
+
+    def may_have(self, column: str, value: str) -> bool:
+        """Return whether a string column may have a value. The empty string stands for null."""
+        if not value:
+            return self._value("nullCount", column) != 0
+        low, high = self.texts(column)
+        return low <= value <= high and not self.is_null(column)
+
+    @cached_property
+    def _parsed(self) -> dict[str, Any]:
+        with suppress(ValueError, RecursionError):
+            if isinstance(parsed := json.loads(self.text), dict):
+                return parsed
+        return {}
+
+    def _value(self, section: str, column: str) -> Any:
+        values = self._parsed.get(section)
+        return values.get(column) if isinstance(values, dict) else None
+
+    def _bounds(self, column: str) -> tuple[str, str] | None:
+        low, high = self._value("minValues", column), self._value("maxValues", column)
+        return (low, high) if isinstance(low, str) and isinstance(high, str) else None
+
+
+def has_time(schema: Any) -> bool:
+    """Return whether a `pyarrow.Schema` has the columns of recordings. Pass-through columns may have their names."""
+    import pyarrow as pa
+
+    types = dict.fromkeys(_TEXTS, pa.string()) | {TIME: pa.timestamp("us", "UTC")}
+    return TIME in schema.names and all(each.type == types[each.name] for each in schema if each.name in types)
+
+
+class StatisticsBuilder:
+    """Collects the statistics of record batches whose schema `has_time`. A missing column counts as null."""
+
+    def __init__(self) -> None:
+        self._rows = 0
+        self._nulls = dict.fromkeys(COLUMNS, 0)
+        self._low: dict[str, Any] = {}
+        self._high: dict[str, Any] = {}
+
+    def add(self, rows: Any) -> None:
+        """Take a record batch or a table."""
+        from pyarrow import compute as pc
+
+        self._rows += rows.num_rows
+        for name in COLUMNS:
+            nulls = rows[name].null_count if name in rows.column_names else rows.num_rows
+            self._nulls[name] += nulls
+            if nulls < rows.num_rows:
+                found = pc.min_max(rows[name].cast("int64") if name == TIME else rows[name]).as_py()
+                self._low[name] = min(found["min"], self._low.get(name, found["min"]))
+                self._high[name] = max(found["max"], self._high.get(name, found["max"]))
+
+    def build(self) -> Statistics:
+        """Return the statistics of all rows so far."""
+        low, high = dict(self._low), dict(self._high)
+        if TIME in low:  # rounded outwards, for readers that take the bounds literally
+            low[TIME], high[TIME] = _timestamp(low[TIME] // 1000), _timestamp(-(-high[TIME] // 1000))
+        values = {"numRecords": self._rows, "minValues": low, "maxValues": high, "nullCount": self._nulls}
+        return Statistics(json.dumps(values, separators=(",", ":")))
+
+
+def _timestamp(milliseconds: int) -> str:
+    return (_EPOCH + timedelta(milliseconds=milliseconds)).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -16,7 +16,7 @@ from zoofleet._inputs.source import ManifestItem
 from zoofleet._inputs.videos import video_name
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
-from zoofleet._values.recordings import TOLERANCE, check_clock, place, stated_overlap
+from zoofleet._values.recordings import TOLERANCE, check_clock, drift_warning, place, stated_overlap
 from zoofleet._values.segment_items import CUTTING_LEVEL, failed_segment, numbered, span_of
 from zoofleet._values.video_names import NameCheck, clock_warning, consecutive_warning, order_of
 from zoofleet._wire.backoff import backoff
@@ -289,6 +289,8 @@ class VideoReader(ManifestReader):
                 await asyncio.shield(previous.started)
                 self._check_border(previous, video, own)
             request.placement.CopyFrom(place(own, previous.request.placement if previous else None, self._recording))
+            if warning := drift_warning(request.item.item_id, request.placement, self._recording):
+                self.choices.warn(warning)
         if video.error is None and (workers := self._workers()):
             with suppress(WorkerNotFoundError):
                 video.call = self._call(workers, request)
@@ -298,7 +300,7 @@ class VideoReader(ManifestReader):
         if not self._is_new:
             return
         name = video.request.item.item_id
-        check_clock(name, own)
+        check_clock(name, own, previous.request.placement)
         video.overlap = stated_overlap(own, previous.request.placement)
         # Rounded names can explain one such overlap, but not two in a row. Larger ones get an error row.
         if all(_WHOLE_SECOND <= each.overlap <= TOLERANCE for each in (previous, video)):

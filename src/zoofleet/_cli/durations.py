@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import math
+import re
 from typing import Any
 
 import typer
 
 from zoofleet._wire.units import DURATIONS, parse_duration
+
+
+def without_ago(text: str) -> str:
+    """Return the duration in `10m ago` or `10m-ago`, and any other text as it is."""
+    return re.sub(r"(?<=[a-z])[ -]ago$", "", text, flags=re.IGNORECASE)
 
 
 def duration_option(*names: str, minimum: float = 0, maximum: float = math.inf, **settings: Any) -> Any:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
 import typer
 
+from zoofleet._cli.durations import without_ago
 from zoofleet._wire.time_zones import local_time_zone
 from zoofleet._wire.units import parse_duration
 
@@ -41,8 +42,10 @@ def _time(text: str, option: str, alternative: str = "") -> datetime:
         raise typer.BadParameter(message, param_hint=option) from None
 
 
-def _time_or_duration(text: str, option: str) -> datetime | float:
-    with suppress(ValueError):
+def _time_or_duration(text: str, option: str) -> datetime | timedelta | float:
+    with suppress(ValueError, OverflowError):
+        if (duration := without_ago(text)) != text:
+            return -timedelta(seconds=parse_duration(duration))
         if text[-1].isalpha():  # 2026 is not meant as seconds
             return parse_duration(text)
-    return _time(text, option, ", or a duration such as 90s")
+    return _time(text, option, ", a time before now such as '10m ago', or a duration after the start such as 90s")

@@ -165,14 +165,17 @@ def submit(
         str,
         typer.Option(
             metavar="TIME",
-            help="Analyze from a time, such as '2027-03-01 08:00', or a duration after the start, such as 90m.",
+            help="Analyze from a time, such as '2027-03-01 08:00' or '7d ago', or from a duration after the start, "
+            "such as 90m.",
             rich_help_panel="Video",
         ),
     ] = "",
     until: Annotated[
         str,
         typer.Option(
-            metavar="TIME", help="Analyze up to this time, or this duration after the start.", rich_help_panel="Video"
+            metavar="TIME",
+            help="Analyze up to a time, such as '10m ago', or up to a duration after the start.",
+            rich_help_panel="Video",
         ),
     ] = "",
     time_zone: Annotated[

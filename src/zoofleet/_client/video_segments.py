@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
@@ -19,6 +20,7 @@ from zoofleet._values.recordings import (
     NO_FRAME_IN_RANGE,
     check_clock,
     describe,
+    drift_warning,
     has_time_range,
     place,
     place_repeating,
@@ -81,9 +83,11 @@ def video_tasks(tasks: Iterable[Task | VideoTask]) -> list[vision_pb2.Task]:
     Raises:
         InvalidArgumentError: two tasks are of one model, so that nobody could tell their results apart.
     """
-    messages = []
+    messages, now = [], datetime.now(UTC)
     for task in tasks:
         given = task if isinstance(task, VideoTask) else VideoTask(task)
+        if given.recording is not None:  # all tasks must have the same time range
+            given = replace(given, recording=given.recording.at(now))
         message = given.task.to_proto()
         message.video.CopyFrom(given.to_proto())
         messages.append(message)
@@ -170,7 +174,7 @@ class SegmentItems:
             self._placements.setdefault(name, place(vision_pb2.Placement(), self._previous, self._recording))
             yield failed_segment(name, end, error if isinstance(error, ZoofleetError) else read_error(path, error))
         if self._recording.joined and self._previous is not None:
-            check_clock(name, self._placements[name])
+            check_clock(name, self._placements[name], self._previous)
         self._previous = self._placements.get(name)
 
     def _read(self, name: str, file: BinaryIO) -> SegmentedVideo:
@@ -179,6 +183,9 @@ class SegmentItems:
         index = read_index(file, stream=self._stream, legacy=self._is_legacy)
         if self._recording.joined:
             self._placements[name] = self._place(name, file, index)
+            warning = drift_warning(name, self._placements[name], self._recording)
+            if warning and warning not in self._videos.warnings:
+                self._videos.warnings.append(warning)
         placement = self._placements[name] if self._recording.joined else None
         video = self._cut[name] = SegmentedVideo(name, index, self._tasks, self._videos.segment_frames, placement)
         self._videos.seconds[name] = video.seconds

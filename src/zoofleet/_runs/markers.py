@@ -29,7 +29,7 @@ def describe(client: Client, submission: Submission, plan: Plan) -> Unfinished:
     drawing = _drawing(submission)
     marker = Unfinished(_command(submission, drawing), inputs=submission.identity.inputs, drawing=drawing)
     if submission.files.videos or plan.resume is Resume.FOLLOW:
-        files = submission.files.videos or _manifest_files(submission)
+        files = submission.files.videos or manifest_files(submission)
         return replace(marker, videos=version_of(client, submission, files))
     return marker
 
@@ -92,7 +92,7 @@ def _list_version(submission: Submission) -> object:
     return None if path.endswith("/") else LocalSources().identity(path)
 
 
-def _manifest_files(submission: Submission) -> list[str]:
+def manifest_files(submission: Submission) -> list[str]:
     """Return the list, shards or media that a manifest's URI names, if they are on this machine."""
     if submission.manifest is not None and submission.manifest.uri.startswith("file:"):
         with suppress(ZoofleetError):

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from zoofleet import Client
+from zoofleet._media.discovery import FileKind
 from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._portable import shell_word
 from zoofleet._runs import kept_jobs, markers
@@ -19,6 +20,7 @@ from zoofleet._runs.plan import Capabilities, Plan, Resume, make_plan
 from zoofleet._runs.queueing import NotSharedError, QueuedJob, queue_jobs
 from zoofleet._runs.report import Report
 from zoofleet._runs.resuming import Resumed, resume
+from zoofleet._runs.stalled_counting import why_stalled
 from zoofleet._runs.submission import Request, Submission, prepare
 from zoofleet._runs.tables import in_turn
 from zoofleet._terminal.answers import print_folder_answers, print_threshold
@@ -81,12 +83,18 @@ class _Runner:
     def with_output(self) -> Report:
         """Wait for the scheduler to write the results."""
         kept = kept_jobs.take_over(self._client, self._submission) if self._cluster.is_temporary else []
+        stalled = "" if kept else why_stalled(self._submission)
         if kept:
             self._await_outputs(list(map(QueuedJob, kept)))
             notice("Checking for new and changed files.")
         report = self._await_outputs(self._queue(Resumed()))
         if not report.incomplete:
             self._destination.check_table()
+        if stalled and all(
+            not job.committed_count and FileKind.OUTSIDE_TIME_RANGE in job.skipped for job in report.jobs
+        ):
+            report.incomplete.append(stalled)
+            warn(stalled)
         if all(job.output and not job.output.error for job in report.jobs):  # or the table may be unreadable
             kept_jobs.report_leftovers(kept, report)
         return report

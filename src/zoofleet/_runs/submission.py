@@ -123,7 +123,7 @@ class Submission:
     def has_time_range(self) -> bool:
         """Whether only a part of each video or recording is analyzed."""
         recording = self.video_tasks[0].recording
-        return recording is not None and bool(recording.since or recording.until)
+        return recording is not None and (bool(recording.since) or recording.until is not None)
 
     def open_writer(self, *, resumes: bool) -> ResultWriter:
         """Lock the destination's folder, and return its writer."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 import math
 from contextlib import suppress
-from dataclasses import dataclass
-from datetime import UTC, datetime
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -15,7 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from zoofleet._values.arguments import optional, require
 from zoofleet._values.layouts import CAMERA, EXAMPLE, check_layout
-from zoofleet._values.video_names import YEARS, has_scattered_time, named_time, zone_of
+from zoofleet._values.video_names import YEARS, camera_of, has_scattered_time, named_time, zone_of
 from zoofleet._wire.sources import task_digest
 from zoofleet._wire.time_zones import time_zone
 from zoofleet.errors import InvalidArgumentError
@@ -28,14 +28,29 @@ if TYPE_CHECKING:
 TOLERANCE: Final = 1.5
 """Seconds by which consecutive files may seem apart, because stated times are whole seconds."""
 
+MAX_DRIFT: Final = 1 / 3
+"""The share of a file's duration by which a camera's clock may disagree with its media."""
+
 ROUNDING: Final = 1e-5
 """Times are rounded to microseconds, so a frame exactly on a limit may seem just before it."""
 
 NO_FRAME_IN_RANGE: Final = "no frame is in the time range; check since, until and the time zone"
 
+STARTS_EARLY: Final = "by its name, the file starts"
+"""How the error of a file that overlaps the previous one begins. Its frames are still analyzed."""
+
 _MIN_OVERLAP: Final = 0.5
 _MAX_OVERLAP: Final = 60.0
 """The overlaps of names, in seconds, at which two files are searched for repeated frames."""
+
+_MAX_AGE: Final = timedelta(days=50 * 365)
+"""Times before 1970 are not accepted."""
+
+_MAX_JITTER: Final = 2.5
+"""Seconds by which the clock may disagree with the media at a single border, without an earlier border like it."""
+
+_MAX_CHANNEL_LAG: Final = 5.0
+"""Seconds by which the files of a recorder's cameras may start apart."""
 
 _UNKNOWN_GAP: Final = 3.0
 """Seconds assumed for an unreadable file between files without times: enough for tracks to end."""
@@ -51,7 +66,8 @@ class Recording:
         joined: treat the files as one recording, so that sampling, tracks and counts continue across them.
         start_time: the time of the first frame. If None, file names and then metadata provide it. Requires `joined`.
         time_zone: the IANA time zone of times in file names, and of naive datetimes here.
-        since: analyze no earlier frames. A clock time, or seconds from the start of the recording.
+        since: analyze no earlier frames. A clock time, seconds from the start of the recording, or a negative
+            `timedelta` from when the job is created: `-timedelta(minutes=10)` is ten minutes ago.
         until: the exclusive end, likewise.
         layout: where the paths have their time and camera, such as `%Y-%m-%d/%H/{camera}/%M.%S`. Every file must match.
     """
@@ -59,16 +75,25 @@ class Recording:
     joined: bool = True
     start_time: datetime | None = None
     time_zone: str = "UTC"
-    since: datetime | float | None = None
-    until: datetime | float | None = None
+    since: datetime | timedelta | float | None = None
+    until: datetime | timedelta | float | None = None
     layout: str = ""
 
     def __post_init__(self) -> None:
         require("time_zone", self.time_zone, str)
         optional(bool, joined=self.joined)
         optional(datetime, start_time=self.start_time)
-        optional(datetime, float, since=self.since, until=self.until)
+        optional(datetime, timedelta, float, since=self.since, until=self.until)
         optional(str, layout=self.layout)
+        for name, value in (("since", self.since), ("until", self.until)):
+            if isinstance(value, timedelta) and not -_MAX_AGE <= value <= timedelta():
+                accepted = f"a negative timedelta of up to {_MAX_AGE.days} days, or seconds from the start as a number"
+                raise InvalidArgumentError(f"{name} is {value!r}; accepted: {accepted}", name)
+
+    def at(self, now: datetime) -> Recording:
+        """Return a copy in which `since` and `until` are clock times if they were relative to now."""
+        since, until = (now + each if isinstance(each, timedelta) else each for each in (self.since, self.until))
+        return replace(self, since=since, until=until)
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.Recording) -> Recording:
@@ -83,7 +108,8 @@ class Recording:
         """Return the message of the same name. Raises InvalidArgumentError for an unknown time zone."""
         proto = vision_pb2.Recording(joined=self.joined, time_zone=self.time_zone, layout=self.layout)
         zone = time_zone(self.time_zone)
-        for name, value in (("start", self.start_time), ("since", self.since), ("until", self.until)):
+        fixed = self.at(datetime.now(UTC))
+        for name, value in (("start", fixed.start_time), ("since", fixed.since), ("until", fixed.until)):
             if isinstance(value, datetime):
                 getattr(proto, f"{name}_time").FromDatetime(value if value.tzinfo else value.replace(tzinfo=zone))
             elif value is not None:
@@ -140,8 +166,19 @@ def describe(name: str, index: VideoIndex, options: vision_pb2.Recording) -> Pla
     return own
 
 
-def check_clock(name: str, own: Placement) -> None:
-    """Raise InvalidArgumentError if a file after the first has its time only in a path that needs a layout."""
+def check_clock(name: str, own: Placement, previous: Placement) -> None:
+    """Raise InvalidArgumentError if a file's time needs a layout, or shows that the files are from several cameras."""
+    stated, before, start = _time(own, "stated_time"), _time(previous, "stated_time"), _time(previous, "start_time")
+    if own.frame_count and not own.is_named and stated is not None and before is not None and start is not None:
+        # A time in metadata is ignored if it lies within the previous file, because it may have been copied. That was
+        # wrong if the next file starts where the ignored time says that it should.
+        duration = previous.duration_seconds
+        was_ignored = start - previous.shift_seconds - before > max(duration / 2, TOLERANCE)
+        if was_ignored and abs(stated - before - duration) <= min(MAX_DRIFT * duration, _MAX_CHANNEL_LAG):
+            raise InvalidArgumentError(
+                f"by their creation times, the files before {name!r} cover the same time, so they are from different "
+                "cameras and not one recording; submit each camera separately, such as with a glob like '*F.MOV'"
+            )
     if own.frame_count and not own.HasField("stated_time") and has_scattered_time(name):
         raise InvalidArgumentError(
             f"{name!r} seems to have a time, without which outages in the recording cannot be seen; state it with "
@@ -168,19 +205,30 @@ def place_repeating(
     shortened = copy.deepcopy(previous)
     shortened.frame_count -= count
     shortened.duration_seconds -= float(index.seconds[count]) + own.lead_seconds if count else 0.0
-    placed = place(own, shortened, options)
+    has_other_frames = not count and bool(stated_overlap(own, previous))
+    placed = place(own, shortened, options, has_other_frames=has_other_frames)
     placed.repeated_frame_count = count
     return placed
 
 
-def place(own: Placement, previous: Placement | None, options: vision_pb2.Recording) -> Placement:
-    """Return where a file lies, given what `describe` returned (empty if it is unreadable) and the previous file."""
+def place(
+    own: Placement, previous: Placement | None, options: vision_pb2.Recording, *, has_other_frames: bool = False
+) -> Placement:
+    """Return where a file lies.
+
+    Args:
+        own: what `describe` returned; empty if the file is unreadable.
+        previous: where the previous file lies.
+        options: the recording.
+        has_other_frames: whether it is known not to repeat the previous file, although their names overlap.
+    """
     placed = Placement()
     placed.CopyFrom(own if own.frame_count or previous is None else previous)
     placed.frame_count = own.frame_count
     expected = _time(options, "start_time")
     if previous is not None:
         placed.earlier_frame_count = previous.earlier_frame_count + previous.frame_count
+        placed.drift_rate = previous.drift_rate
         start = _time(previous, "start_time")
         expected = None
         if start is not None and previous.frame_count:
@@ -189,28 +237,83 @@ def place(own: Placement, previous: Placement | None, options: vision_pb2.Record
         return placed
     stated, lead = _time(own, "stated_time"), own.lead_seconds
     gap = lead if lead > TOLERANCE else 0.0
+    is_jitter = False
     if previous is not None and (before := _time(previous, "stated_time")) is not None and stated is not None:
         step = stated - before - previous.lead_seconds - previous.duration_seconds
         if not own.is_named and (stated <= before or step < -TOLERANCE):
             stated = None  # tools that split a file copy its metadata, or write their own time
-        elif abs(step) > TOLERANCE:
+        elif abs(step) <= TOLERANCE:
+            placed.drift_rate = 0.0
+        elif (step > 0 or has_other_frames) and _is_drift(step, previous):
+            placed.drift_rate, is_jitter = step / previous.duration_seconds, not _recurs(step, previous)
+        else:
             gap = step + lead if step > 0 else step
-    if stated is not None:
-        stated += lead
+    clock = _clock(placed, previous, options, None if stated is None else stated + lead, expected)
+    if clock is not None:
+        if expected is not None and gap in (0, lead) and (is_jitter or abs(clock - expected) <= TOLERANCE):
+            clock = min(max(expected, clock - TOLERANCE), clock + TOLERANCE)  # the next name may be right again
+        placed.start_time.FromMicroseconds(round(clock * 1e6))
+    if previous is not None:
+        placed.gap_seconds = gap or (0.0 if previous.frame_count or stated is not None else _UNKNOWN_GAP)
+        placed.start_seconds = previous.start_seconds + previous.duration_seconds + max(placed.gap_seconds, lead)
+    return placed
+
+
+def _clock(
+    placed: Placement,
+    previous: Placement | None,
+    options: vision_pb2.Recording,
+    stated: float | None,
+    expected: float | None,
+) -> float | None:
+    """Set a file's `shift_seconds`, and return its stated time with that shift, or else the expected one."""
     if previous is not None and previous.HasField("shift_seconds"):
         placed.shift_seconds = previous.shift_seconds
     elif not options.HasField("start_time"):
         placed.shift_seconds = 0.0
     elif stated is not None and expected is not None:
         placed.shift_seconds = expected - stated
-    clock = stated + placed.shift_seconds if stated is not None and placed.HasField("shift_seconds") else expected
-    if clock is not None:
-        continues = expected is not None and gap in (0, lead) and abs(clock - expected) <= TOLERANCE
-        placed.start_time.FromMicroseconds(round((expected if continues and expected else clock) * 1e6))
-    if previous is not None:
-        placed.gap_seconds = gap or (0.0 if previous.frame_count or stated is not None else _UNKNOWN_GAP)
-        placed.start_seconds = previous.start_seconds + previous.duration_seconds + max(placed.gap_seconds, lead)
-    return placed
+    return stated + placed.shift_seconds if stated is not None and placed.HasField("shift_seconds") else expected
+
+
+def _is_drift(step: float, previous: Placement) -> bool:
+    """Return whether a file continues the previous one, although its stated time is `step` seconds after that ends.
+
+    Only earlier files decide, so that a run over a part of the files places them as a run over all of them does.
+    """
+    is_small = bool(previous.frame_count) and abs(step) <= MAX_DRIFT * previous.duration_seconds
+    catches_up = step < 0 and abs(step + previous.gap_seconds) <= TOLERANCE  # the previous name was late
+    return is_small and (abs(step) <= _MAX_JITTER or catches_up or _recurs(step, previous))
+
+
+def _recurs(step: float, previous: Placement) -> bool:
+    """Return whether the previous border, or the last one before an outage, had about the same discrepancy."""
+    earlier = previous.drift_rate * previous.duration_seconds, previous.gap_seconds
+    return any(each and abs(step - each) <= np.clip(abs(each) / 4, TOLERANCE, _MAX_JITTER) for each in earlier)
+
+
+def drift_warning(name: str, placement: Placement, options: vision_pb2.Recording) -> str:
+    """Return a warning, which is the same for all files of a camera, if tracks continue across its clock's drift."""
+    if not placement.drift_rate or placement.gap_seconds or not placement.frame_count:
+        return ""
+    camera = camera_of(name, options.layout)
+    return (
+        f"the clock of {f'the camera {camera!r}' if camera else 'the recording'} drifts: the times of its files differ "
+        "from their lengths, as when a frame rate is misstated. Tracks continue across these files, and dwell times "
+        "follow the media"
+    )
+
+
+def duration_warning(options: vision_pb2.Recording) -> str:
+    """Return a warning for a job that leaves out files of a growing archive by a duration from its start."""
+    if not (names := [name for name in ("since", "until") if options.WhichOneof(name) == f"{name}_seconds"]):
+        return ""
+    name = names[-1]
+    seconds = getattr(options, f"{name}_seconds")
+    return (
+        f"--{name} is {seconds:g} s after the start of the recording, not before now, and files outside that range are "
+        f"not counted; for a time before now, pass --{name} '{seconds:g}s ago', or a negative timedelta in Python"
+    )
 
 
 def frames_in_range(seconds: npt.NDArray[np.float64], placement: Placement, options: vision_pb2.Recording) -> range:

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from zoofleet._catalog import ModelName
 from zoofleet._media.flows import working_size
 from zoofleet._media.video.times import Times
-from zoofleet._values.recordings import describe, frames_in_range, place
+from zoofleet._values.recordings import STARTS_EARLY, describe, frames_in_range, place
 from zoofleet._values.segment_items import sampling_digest, segment_item, window_of
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.limits import SEGMENT_FRAMES, SEGMENT_RESULT_BYTES
@@ -165,7 +165,7 @@ class SegmentedVideo:
             segment.placement.CopyFrom(self._placement)
             if self._placement.gap_seconds < 0 and segment.packets:
                 damage = (
-                    f"by its name, the file starts {-self._placement.gap_seconds:.0f} s before the previous one ends, "
+                    f"{STARTS_EARLY} {-self._placement.gap_seconds:.0f} s before the previous one ends, "
                     "so objects may be counted twice; accepted in one recording: consecutive files of one camera"
                 )
         if damage is not None and is_last:

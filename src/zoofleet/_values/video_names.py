@@ -36,7 +36,17 @@ _SCATTERED_TIME: Final = re.compile(
 )
 """Folders for the date and the hour, as Frigate and Dahua have them. The other folders may name a camera."""
 
+_CHANNEL: Final = re.compile(
+    r"(?<![A-Za-z])(?:(?i:front|rear|back|inside|interior|cabin)|[NEP]?[FR])(?![A-Za-z])", re.ASCII
+)
+"""How dashcams name their cameras, as in `FILE0001F.MOV`, `0001_NR.mp4` or `Rear/0001.mp4`."""
+
 _GOPRO: Final = re.compile(r"(?:GOPR|G[HXLPS](?P<chapter>\d\d))(?P<take>\d{4})(?=\.\w+$)", re.ASCII | re.IGNORECASE)
+
+_SEPARATE_CAMERAS: Final = (
+    "submit each camera separately, or name it with {camera} in --layout, and pass --manifest and an output that the "
+    "cluster writes, such as --output-format delta"
+)
 
 
 class NameCheck:
@@ -44,8 +54,8 @@ class NameCheck:
 
     def __init__(self, options: vision_pb2.Recording) -> None:
         self._options = options
-        self._seen: dict[float | None, tuple[str, str]] = {}
-        """The first camera and file of each time, or of the whole recording under None."""
+        self._seen: dict[float | str | None, tuple[str, str]] = {}
+        """The first camera and file of each time, of each form of name, or of the whole recording under None."""
 
     def add(self, name: str) -> None:
         """Take a video's name. Raises InvalidArgumentError."""
@@ -64,16 +74,19 @@ class NameCheck:
                     "layout",
                 )
             self._note(None, path[: found.start()] + found["before"] + found["after"], name)
+        elif channels := _CHANNEL.findall(path):
+            form = re.sub(r"\d+", "0", _CHANNEL.sub("*", path))
+            camera = "".join(each[-1] if len(each) == 2 else each.lower() for each in channels)
+            self._note(form, camera, name, "submit each camera separately, such as with a glob like '*F.MOV'")
 
-    def _note(self, time: float | None, camera: str, name: str) -> None:
+    def _note(self, key: float | str | None, camera: str, name: str, remedy: str = _SEPARATE_CAMERAS) -> None:
         if not self._options.joined:
             return
-        first_camera, first = self._seen.setdefault(time, (camera, name))
+        first_camera, first = self._seen.setdefault(key, (camera, name))
         if camera != first_camera:
             raise InvalidArgumentError(
                 f"{first!r} and {name!r} are from different cameras by their names, so they are not one recording; "
-                "submit each camera separately, or name it with {camera} in --layout, and pass --manifest and an "
-                "output that the cluster writes, such as --output-format delta",
+                f"{remedy}",
                 "layout",
             )
 

@@ -2730,6 +2730,7 @@ class Placement(message.Message):
     SHIFT_SECONDS_FIELD_NUMBER: builtins.int
     LEAD_SECONDS_FIELD_NUMBER: builtins.int
     REPEATED_FRAME_COUNT_FIELD_NUMBER: builtins.int
+    DRIFT_RATE_FIELD_NUMBER: builtins.int
     frame_count: builtins.int
     """The file's number of frames. 0 if it cannot be read."""
     duration_seconds: builtins.float
@@ -2748,6 +2749,10 @@ class Placement(message.Message):
     """The duration of the frames before its first one that cannot be decoded without the previous file."""
     repeated_frame_count: builtins.int
     """The frames at its start that the previous file has too. They are not analyzed."""
+    drift_rate: builtins.float
+    """By how much the stated times outran the media at the latest border without an outage, as a share of the earlier
+    file's duration. 0 if rounding explains the difference.
+    """
     @builtins.property
     def stated_time(self) -> timestamp_pb2.Timestamp:
         """The start that its name or metadata states, if any."""
@@ -2770,10 +2775,11 @@ class Placement(message.Message):
         shift_seconds: builtins.float | None = ...,
         lead_seconds: builtins.float = ...,
         repeated_frame_count: builtins.int = ...,
+        drift_rate: builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "shift_seconds", b"shift_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "duration_seconds", b"duration_seconds", "earlier_frame_count", b"earlier_frame_count", "frame_count", b"frame_count", "gap_seconds", b"gap_seconds", "is_named", b"is_named", "lead_seconds", b"lead_seconds", "repeated_frame_count", b"repeated_frame_count", "shift_seconds", b"shift_seconds", "start_seconds", b"start_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "drift_rate", b"drift_rate", "duration_seconds", b"duration_seconds", "earlier_frame_count", b"earlier_frame_count", "frame_count", b"frame_count", "gap_seconds", b"gap_seconds", "is_named", b"is_named", "lead_seconds", b"lead_seconds", "repeated_frame_count", b"repeated_frame_count", "shift_seconds", b"shift_seconds", "start_seconds", b"start_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shift_seconds: _TypeAlias = typing.Literal["shift_seconds"]  # noqa: Y015
     _WhichOneofArgType__shift_seconds: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds"]  # noqa: Y015

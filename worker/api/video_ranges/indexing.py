@@ -139,7 +139,7 @@ class Indexing:
             placement = copy.deepcopy(previous)
             placement.frame_count, placement.duration_seconds = own.frame_count, own.duration_seconds
             return placement
-        recordings.check_clock(item.item_id, own)
+        recordings.check_clock(item.item_id, own, previous)
         count = 0
         if overlap := recordings.stated_overlap(own, previous):
             count = await self._count_repeated(item, index, overlap)
@@ -175,6 +175,7 @@ class Indexing:
             self._skip(footage)
             return
         self._warn(index.warning and f"{item.item_id}: {index.warning}")
+        self._warn(recordings.drift_warning(item.item_id, placement, self._options))
         placed = self._with_gap(placement, index, frames.start) if self._options.joined else None
         video = SegmentedVideo(item.item_id, index, self._tasks, placement=placed)
         segments = list(video.outlines())
@@ -207,6 +208,8 @@ class Indexing:
 
     def _skip(self, footage: Footage) -> None:
         self._step.skipped[FileKind.OUTSIDE_TIME_RANGE] += 1
+        if self._has_checkpoints or self._options.layout:
+            self._warn(recordings.duration_warning(self._options))
         if self._has_checkpoints and not self._state.has_footage:  # no row follows those after the range
             self._state.pending.append(footage)
 

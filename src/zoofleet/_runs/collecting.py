@@ -38,6 +38,8 @@ from zoofleet._terminal.job_status import (
     result_noun,
     wait_for_output,
 )
+from zoofleet._values.segment_items import span_of
+from zoofleet._values.verdict import errors_of
 from zoofleet._wire.sources import uri_name
 from zoofleet._wire.status import from_status
 from zoofleet.errors import ZoofleetError
@@ -298,11 +300,24 @@ def _summarize(client: Client, job: Job, report: Report) -> None:
                     report.name_failure(record.get("video") or record["item"], error["message"])
                     unnamed -= 1
             answers.print(is_partial=job.row_count > _SUMMARIZED_RESULTS)
+    if unnamed > 0 and job.of_videos:
+        with suppress(ZoofleetError):
+            unnamed = job.row_error_count - _name_failed_videos(client, job, report)
     report.print_failures()
     if unnamed > 0 and job.output is not None:
         notice(
             f"To list all errors, run: zoofleet jobs results {shell_word(path_of(job.output.uri))} --out results.csv"
         )
+
+
+def _name_failed_videos(client: Client, job: Job, report: Report) -> int:
+    """Note the first errors of a video job, wherever they are among its results, and return their number."""
+    results = (result for batch in result_batches(client, job.name, follow=False) for result in batch)
+    errors = ((span_of(result.item_id)[0], error) for result in results for error in errors_of(result))
+    found = list(islice(errors, min(job.row_error_count, _SUMMARIZED_RESULTS)))
+    for video, error in found:
+        report.name_failure(video, from_status(error))
+    return len(found)
 
 
 def _flat_records(client: Client, job: Job) -> Iterator[Record]:

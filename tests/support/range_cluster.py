@@ -24,7 +24,8 @@ from zoofleet import Client
 
 CLASSIFIER, SEGMENTER = "resnet18@random", "lraspp_mobilenet_v3_large@random"
 DETECTOR = "ssdlite320_mobilenet_v3_large@random"
-"""Finds the bright areas of an image."""
+OTHER_DETECTOR = "fasterrcnn_mobilenet_v3_large_320_fpn@random"
+"""Both find the bright areas of an image."""
 FLOW = "raft_small@random"
 """Gives the brightness of the first image as the horizontal flow, and that of the second as the vertical one."""
 
@@ -211,7 +212,8 @@ def _serve(folder, seconds):
             return Detections(prepared.image_size, raw["boxes"].numpy(), ones, ones.astype(int), ("spot",) * len(ones))
 
     def make_runner(name, device, config):
-        kind = {SEGMENTER: Segmenter, DETECTOR: Detector, FLOW: _estimator(BySize)}.get(str(name), Classifier)
+        kinds = {SEGMENTER: Segmenter, DETECTOR: Detector, OTHER_DETECTOR: Detector, FLOW: _estimator(BySize)}
+        kind = kinds.get(str(name), Classifier)
         return kind(name, torch.nn.Identity(), torch.nn.Identity(), device, config)
 
     model_cache.make_runner = make_runner

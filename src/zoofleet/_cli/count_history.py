@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
+from zoofleet._cli.durations import without_ago
 from zoofleet._cli.listing import print_json
 from zoofleet._terminal.console import counted, escape, stderr, stdout, table
 from zoofleet._wire.units import parse_duration
@@ -35,7 +36,7 @@ def parse_time(text: str, option: str, zone: tzinfo) -> datetime | None:
         try:
             if not text[-1].isalpha():  # 2026 is not meant as seconds
                 raise
-            return datetime.now(UTC) - timedelta(seconds=parse_duration(text))
+            return datetime.now(UTC) - timedelta(seconds=parse_duration(without_ago(text)))
         except (ValueError, OverflowError):
             raise typer.BadParameter(
                 f"{text[:80]!r} is not a time; accepted: 2027-03-01, '2027-03-01 08:00', or a duration such as 7d",

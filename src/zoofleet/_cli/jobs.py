@@ -231,6 +231,13 @@ def counts(
     context: typer.Context,
     name: JobOrOutput,
     per: Annotated[Literal["minute", "hour", "day"], typer.Option(help="The length of periods.")] = "hour",
+    since: Annotated[
+        str, typer.Option(metavar="TIME", help="A date, a time, or a duration such as 7d. The first frame by default.")
+    ] = "",
+    until: Annotated[str, typer.Option(metavar="TIME", help="The exclusive end. The last frame by default.")] = "",
+    camera: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Show only this camera. Repeat it for several.")
+    ] = None,
     time_zone: Annotated[
         str, typer.Option(metavar="ZONE", help="An IANA name such as Europe/Berlin. This machine's by default.")
     ] = "",
@@ -244,22 +251,24 @@ def counts(
     An output needs no cluster. A job is awaited, and the exit code is 1 if a part of it failed.
     """
     from zoofleet import read_counts
-    from zoofleet._cli.count_history import print_rows
+    from zoofleet._cli.count_history import parse_time, print_rows
     from zoofleet._runs.collecting import ended_job
     from zoofleet._runs.report import Report
-    from zoofleet._wire.time_zones import local_time_zone
+    from zoofleet._wire import time_zones
 
     if as_csv and as_json:
         raise typer.BadParameter("use only one of --csv and --json")
-    zone = time_zone or local_time_zone()
+    zone, cameras = time_zone or time_zones.local_time_zone(), camera or ()
+    start = parse_time(since, "--since", time_zones.time_zone(zone))
+    end = parse_time(until, "--until", time_zones.time_zone(zone))
     job, report = _job_named(context, name), Report()
     with warnings.catch_warnings(record=True, action="always", category=UserWarning) as notes:
         if job:
             with connect(address) as client:
-                history = client.get_job_counts(job, per=per, time_zone=zone)
+                history = client.get_job_counts(job, per=per, time_zone=zone, since=start, until=end, cameras=cameras)
                 report.add_job(ended_job(client, job), is_counted=False)
         else:
-            history = read_counts(name, per=per, time_zone=zone)
+            history = read_counts(name, per=per, time_zone=zone, since=start, until=end, cameras=cameras)
     if job or as_csv or as_json or history.periods[0].regions:
         print_rows(history, zone, by_category=by_category, as_csv=as_csv, as_json=as_json)
     else:

@@ -37,6 +37,7 @@ from zoofleet._outputs.downloads import Downloads
 from zoofleet._portable import check_cluster_uri
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._tracking.periods import Calendar, RecordingCounts, interval_of
+from zoofleet._tracking.selection import Selection
 from zoofleet._values.arguments import optional, several
 from zoofleet._values.count_history import CountHistory
 from zoofleet._values.recordings import check_recording
@@ -606,7 +607,14 @@ class JobsCalls(Connection):
                 yield frame
 
     async def get_job_counts(
-        self, name: str, *, per: Literal["minute", "hour", "day"] = "hour", time_zone: str = "UTC"
+        self,
+        name: str,
+        *,
+        per: Literal["minute", "hour", "day"] = "hour",
+        time_zone: str = "UTC",
+        since: datetime | None = None,
+        until: datetime | None = None,
+        cameras: str | Sequence[str] = (),
     ) -> CountHistory:
         """Wait for a video job to finish, and return the counts of its lines and zones over time.
 
@@ -616,15 +624,19 @@ class JobsCalls(Connection):
             name: the job's name, `jobs/{job}`. Its tasks need a `VideoTask.recording`.
             per: the length of periods.
             time_zone: the IANA name of the zone whose hours and days are meant, such as `Europe/Berlin`.
+            since: begin with the period that contains this time. None for the first frame.
+            until: end with the last period that begins before this time. Naive times are in `time_zone`.
+            cameras: the names of the cameras to report. Empty for all.
 
         Raises:
             JobNotFoundError: there is no such job, or it has expired.
-            InvalidArgumentError: `per` or the time zone is invalid.
-            FailedPreconditionError: the job has no line or zone, or a video has no clock time.
+            InvalidArgumentError: `per`, the time zone or the range is invalid.
+            FailedPreconditionError: the job has no line or zone, a video has no clock time, or no frame is selected.
         """
         calendar = Calendar(interval_of(per), time_zones.time_zone(time_zone))
+        selection = Selection.of(calendar, cameras, since, until)
         job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=_checked(name)))
-        counts = RecordingCounts(job.tasks, calendar)
+        counts = RecordingCounts(job.tasks, calendar, selection)
         async with aclosing(self.read_video_results(name)) as frames:
             async for frame in frames:
                 counts.add(frame)

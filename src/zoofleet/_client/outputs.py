@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Callable, Collection, Sequence
+from datetime import datetime
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar, overload
@@ -14,6 +15,7 @@ from zoofleet._outputs.delta.log_copy import Lister, Opener
 from zoofleet._outputs.updates.earlier_outputs import folder_of_file
 from zoofleet._portable import path_of, slashed
 from zoofleet._tracking.periods import Calendar, interval_of
+from zoofleet._tracking.selection import Selection
 from zoofleet._values.arguments import require
 from zoofleet._values.count_history import CountHistory
 from zoofleet._wire import time_zones
@@ -67,31 +69,46 @@ def read_output(
 
 
 def read_counts(
-    uri: str | os.PathLike[str], *, per: Literal["minute", "hour", "day"] = "hour", time_zone: str = "UTC"
+    uri: str | os.PathLike[str],
+    *,
+    per: Literal["minute", "hour", "day"] = "hour",
+    time_zone: str = "UTC",
+    since: datetime | None = None,
+    until: datetime | None = None,
+    cameras: str | Sequence[str] = (),
 ) -> CountHistory:
     """Return the counts of the lines and zones in an output of video jobs over time, for each camera.
 
-    The output need not fit into memory. A line or zone is listed once it has had an event. This warns about footage
-    that failed or has no clock time, and about videos of the same time that it cannot tell apart. It issues an
-    `IncompleteWarning` as `read_output` does.
+    The output need not fit into memory. If several jobs in a Delta table have observed a moment of a line or zone, the
+    latest one counts. This warns about footage that failed, has no clock time or an absurd date, and about videos of
+    the same time that it cannot tell apart. It issues an `IncompleteWarning` as `read_output` does.
 
     Args:
         uri: the output, as for `read_output`.
         per: the length of periods.
         time_zone: the IANA name of the zone whose hours and days are meant, such as `Europe/Berlin`.
+        since: begin with the period that contains this time. None for the first frame.
+        until: end with the last period that begins before this time. Naive times are in `time_zone`.
+        cameras: the names of the cameras to report. Empty for all.
 
     Raises:
         NotFoundError: there is no output, or one of its parts is missing.
-        InvalidArgumentError: the output is damaged, or `per` or the time zone is invalid.
-        FailedPreconditionError: no frame has counts and a clock time, or a package is not installed.
+        InvalidArgumentError: the output is damaged, or `per`, the time zone or the range is invalid.
+        FailedPreconditionError: no selected frame has counts and a clock time, or a package is not installed.
         PermissionDeniedError, UnavailableError: the files cannot be read.
     """
     calendar = Calendar(interval_of(per), time_zones.time_zone(time_zone))
+    selection = Selection.of(calendar, cameras, since, until)
     if find_spec("pyarrow") is None:
         raise FailedPreconditionError("counting an output requires pyarrow: run pip install '.[parquet]' in a clone")
+    from zoofleet._client.counted_rows import counted_rows
     from zoofleet._tracking.stored_counts import COLUMNS, stored_counts
 
-    return with_reader(uri, COLUMNS, lambda reader, name: stored_counts(lambda: reader.scan(name), calendar))
+    def read(reader: OutputReader, name: str) -> CountHistory:
+        with counted_rows(reader, name) as rows:
+            return stored_counts(rows, calendar, selection)
+
+    return with_reader(uri, COLUMNS, read)
 
 
 def video_outcomes(uri: str, jobs: Collection[str]) -> list[dict[str, Any]]:

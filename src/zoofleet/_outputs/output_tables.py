@@ -72,7 +72,7 @@ class OutputReader:
 
     def folder(self) -> pa.Table:
         """Return the results in the folder, whatever wrote them."""
-        if has_table(self._open, self._list):
+        if self.is_table():
             return self._delta()
         return self._joined(list(self._files()))
 
@@ -85,8 +85,8 @@ class OutputReader:
         if name:
             self._check_run(name)
             yield from self._file(name)
-        elif has_table(self._open, self._list):
-            with self._snapshot() as snapshot:
+        elif self.is_table():
+            with self.snapshot() as snapshot:
                 for batch in snapshot.scan(self._wanted(_empty(snapshot.schema)).column_names):
                     yield pa.Table.from_batches([batch])
         else:
@@ -152,8 +152,13 @@ class OutputReader:
             line = file.readline(1024)
         return not line or re.match(rb'\{"frame": ?\d+, ?"pts":', line) is not None
 
+    def is_table(self) -> bool:
+        """Return whether the folder has a Delta table."""
+        return has_table(self._open, self._list)
+
     @contextmanager
-    def _snapshot(self) -> Iterator[Snapshot]:
+    def snapshot(self) -> Iterator[Snapshot]:
+        """Open the latest version of the folder's Delta table."""
         with suppress(PermissionDeniedError):
             if exists(self._open, RESULTS_FILE):
                 self.mixture = f"only its Delta table was read, not {RESULTS_FILE}"
@@ -178,7 +183,7 @@ class OutputReader:
                 self.incomplete.add(f"its job has not written {folder}manifest.json yet")
 
     def _delta(self) -> pa.Table:
-        with self._snapshot() as snapshot:
+        with self.snapshot() as snapshot:
             names = self._checked(snapshot.schema.names)
             return pa.Table.from_batches(snapshot.scan(self._columns), pa.schema(map(snapshot.schema.field, names)))
 

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import warnings
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, tzinfo
+from datetime import UTC, datetime, tzinfo
 from functools import partial
 from itertools import pairwise
 from typing import Final
 
 from zoofleet._tracking.regions import Region, add_counts, regions_of
+from zoofleet._tracking.selection import EVERYTHING, Selection
 from zoofleet._values import count_history
 from zoofleet._values.count_history import CountHistory, RegionCounts
 from zoofleet._values.video import FrameResults
@@ -20,6 +21,7 @@ from zoofleet.v1 import vision_pb2
 from zoofleet.v1.streams_pb2 import CountPeriod, ListCountsRequest
 
 __all__ = [
+    "DAY",
     "MAX_INTERVAL",
     "MICRO",
     "TOLERANCE",
@@ -46,6 +48,14 @@ _OF_ZONES: Final = (vision_pb2.COUNT_EVENT_TYPE_ENTER, vision_pb2.COUNT_EVENT_TY
 
 _MAX_PARTS: Final = 1_000_000
 """Maximum minutes, or quarters of an hour, from a recording's first frame to its last."""
+
+DAY: Final = 86400
+
+_MAX_PAUSE: Final = 366 * DAY
+"""Seconds without any footage after which the empty periods are not listed."""
+
+_FIRST_PLAUSIBLE: Final = datetime(2001, 1, 1, tzinfo=UTC).timestamp()
+"""Clocks that were never set start in 1970, 1980 or 2000."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,8 +167,10 @@ def no_clock_time(video: str) -> FailedPreconditionError:
 class PeriodSums:
     """The events and observed time of recordings, by camera. The empty name stands for footage without a camera."""
 
-    def __init__(self, calendar: Calendar) -> None:
+    def __init__(self, calendar: Calendar, selection: Selection) -> None:
         self._calendar = calendar
+        self._selection = selection
+        self._videos: dict[int, str] = {}
         self._regions: dict[str, dict[Region, None]] = defaultdict(dict)
         self._parts: dict[tuple[str, int], CountPeriod] = defaultdict(CountPeriod)
         self._spans: dict[tuple[str, Region], list[tuple[int, int]]] = defaultdict(list)
@@ -166,6 +178,15 @@ class PeriodSums:
     def include(self, camera: str, regions: Iterable[Region]) -> None:
         """List some of a camera's lines and zones in every period."""
         self._regions[camera].update(dict.fromkeys(regions))
+
+    @property
+    def step(self) -> int:
+        """The seconds for which events are summed."""
+        return self._calendar.step
+
+    def name(self, day: int, video: str) -> None:
+        """Note a video that has frames on a day since the epoch, for warnings about its date."""
+        self._videos.setdefault(day, video)
 
     def part(self, camera: str, time: int) -> CountPeriod:
         """Return what takes a camera's events at a time in seconds."""
@@ -179,27 +200,60 @@ class PeriodSums:
             self._spans[camera, region].append((start, end))
 
     def history(self) -> CountHistory:
-        """Return the periods from the first frame to the last. Warn if footage of the same time was added together.
+        """Return the periods from the first selected frame to the last.
+
+        Warn about absurd dates, selected cameras without footage, and footage of the same time that was added together.
 
         Raises:
-            FailedPreconditionError: they are too far apart.
+            FailedPreconditionError: the selection has no footage, or there are too many periods.
         """
-        periods, step = [], self._calendar.step
-        if times := {time for _, time in self._parts}:
-            start, last = self._calendar.start_of(min(times)), max(times)
-            if last - start > _MAX_PARTS * step:
-                raise FailedPreconditionError(
-                    f"the files span {(last - start) // 86400} days; accepted: {_MAX_PARTS * step // 86400}"
-                )
+        selection, step = self._selection, self._calendar.step
+        in_range = [(camera, time) for camera, time in self._parts if selection.since <= time < selection.until]
+        cameras = {camera for camera, _ in in_range}
+        times = Counter(time for camera, time in in_range if selection.has_camera(camera))
+        if not times and selection != EVERYTHING:
+            raise selection.nothing_found(self._calendar, cameras)
+        for camera in sorted(selection.cameras - cameras):
+            warnings.warn(f"the camera {camera!r} has no counted footage in the selected time", stacklevel=4)
+        eras = self._plausible_eras(times)
+        if (seconds := sum(last - first for first, last in eras)) > _MAX_PARTS * step:
+            raise FailedPreconditionError(
+                f"the files span {seconds // DAY} days; accepted: {_MAX_PARTS * step // DAY}. "
+                "Select fewer with --since and --until"
+            )
+        periods = []
+        for first, last in eras:
+            start = self._calendar.start_of(first)
             while start <= last:
                 periods.append(self._period(start))
                 start += round(periods[-1].seconds)
         self._warn_of_overlap()
         return CountHistory(tuple(periods), (), None)
 
+    def _plausible_eras(self, times: Counter[int]) -> list[tuple[int, int]]:
+        """Divide the starts of parts where a year has no footage, and return the first and last of each era."""
+        eras: list[list[int]] = []
+        for time in sorted(times):
+            if not eras or time - eras[-1][-1] > _MAX_PAUSE:
+                eras.append([])
+            eras[-1].append(time)
+        latest = datetime.now(UTC).timestamp() + _MAX_PAUSE
+        plausible = [era for era in eras if era[-1] >= _FIRST_PLAUSIBLE and era[0] <= latest] or eras
+        main = max(plausible, key=lambda era: (sum(times[time] for time in era), era[0]), default=None)
+        for era in (era for era in eras if era is not main):
+            video = self._videos.get(era[0] // DAY, "a video")
+            date = datetime.fromtimestamp(era[0], self._calendar.zone).date()
+            outcome = (
+                "the periods in between are not listed"
+                if era in plausible
+                else "its counts are left out, unless --since and --until select only them"
+            )
+            warnings.warn(f"{video} is dated {date}, over a year from the other footage; {outcome}", stacklevel=5)
+        return [(era[0], era[-1]) for era in plausible]
+
     def _period(self, start: int) -> count_history.CountPeriod:
         period, regions = self._calendar.period(start, ()), []
-        for camera in sorted(self._regions):
+        for camera in filter(self._selection.has_camera, sorted(self._regions)):
             own = CountPeriod()
             for region in self._regions[camera]:
                 region.counts_in(own)
@@ -210,9 +264,11 @@ class PeriodSums:
         return replace(count_history.CountPeriod.from_proto(period), regions=tuple(regions))
 
     def _warn_of_overlap(self) -> None:
+        selection = self._selection
         for (camera, _), spans in self._spans.items():
             for (_, end), (start, _) in pairwise(sorted(spans)):
-                if start < end - TOLERANCE:
+                is_selected = selection.since * MICRO < end and start < selection.until * MICRO
+                if start < end - TOLERANCE and is_selected and selection.has_camera(camera):
                     time = datetime.fromtimestamp(start // MICRO, self._calendar.zone)
                     videos = f"videos of {camera}" if camera else "videos"
                     advice = "" if camera else "; to separate cameras, submit them with {camera} in --layout"
@@ -227,12 +283,13 @@ class RecordingCounts:
     Args:
         tasks: the job's tasks.
         calendar: the periods.
+        selection: the cameras and periods to report.
 
     Raises:
         FailedPreconditionError: the tasks have no lines or zones.
     """
 
-    def __init__(self, tasks: Sequence[vision_pb2.Task], calendar: Calendar) -> None:
+    def __init__(self, tasks: Sequence[vision_pb2.Task], calendar: Calendar, selection: Selection = EVERYTHING) -> None:
         self._regions = regions_of(tasks)
         if not self._regions:
             raise FailedPreconditionError("the job has no line or zone")
@@ -240,7 +297,7 @@ class RecordingCounts:
             task.model: [region for region, places in self._regions.items() if place in places]
             for place, task in enumerate(tasks)
         }
-        self._sums = PeriodSums(calendar)
+        self._sums = PeriodSums(calendar, selection)
         self._spans: dict[tuple[str, str, str], tuple[int, int]] = {}
         """The microseconds observed since the last outage, by camera, video and model. Joined files have no video."""
 
@@ -263,10 +320,12 @@ class RecordingCounts:
             key = (camera, frame.video if frame.recording_seconds is None else "", result.model)
             time = round(frame.time.timestamp() * MICRO)
             start, end = self._spans.get(key, (time, time))
-            if frame.gap_seconds or not 0 <= time - end <= MAX_INTERVAL:
+            # A drifting clock may step back between the files of a recording.
+            if frame.gap_seconds or time - end > MAX_INTERVAL or time < (end if key[1] else start):
                 self._end_span(*key)
-                start = time
-            self._spans[key] = start, time
+                start = end = time
+            self._spans[key] = start, max(time, end)
+            self._sums.name(time // MICRO // DAY, frame.video)
             for event in counts.events:
                 add_event(self._sums.part(camera, time // MICRO), self._regions, result.model, event.to_proto())
 

@@ -13,14 +13,15 @@ import numpy as np
 import numpy.typing as npt
 
 from zoofleet._tracking.periods import MAX_INTERVAL, TOLERANCE
+from zoofleet._values.recordings import MAX_DRIFT
 
 Integers: TypeAlias = npt.NDArray[np.int64]
 Runs: TypeAlias = Mapping[str, npt.NDArray[Any]]
 """Columns with a value for each run: `_KEYS` and `_SUMMARIES`."""
 
 _KEYS: Final = (
-    "series",  # the number of its camera, manifest and task
-    "file",  # a hash of its manifest, video and model
+    "series",  # the number of its camera, manifest, job and task
+    "file",  # a hash of its manifest, job, video and model
     "copy",  # a hash that tells files of one name apart
     "piece",  # the file's breaks up to it
     "hour",  # keeps a pause of more than `MAX_INTERVAL` out of any run
@@ -35,6 +36,7 @@ _SUMMARIES: Final[Mapping[str, np.ufunc]] = {
     "count": np.add,
     "beginnings": np.add,  # rows of frame 0
     "states_gap": np.maximum,
+    "length": np.maximum,  # from the start of its file
 }
 
 NO_FRAME: Final = 2**32 - 1
@@ -55,11 +57,19 @@ class Breaks:
         self._files, ranks = np.unique(files, return_inverse=True)
         self._places = np.sort(ranks << 32 | frames)
 
+    def __len__(self) -> int:
+        return len(self._places)
+
     def up_to(self, files: Integers, frames: Integers | int) -> Integers:
         """Return the number of breaks in each file, up to and including a frame."""
         ranks, ends = self._files.searchsorted(files), self._files.searchsorted(files, "right")
         counts = self._places.searchsorted(ranks << 32 | frames, "right") - self._places.searchsorted(ranks << 32)
         return np.where(ends > ranks, counts, 0)
+
+
+def summaries(rows: Runs, starts: Integers) -> dict[str, npt.NDArray[Any]]:
+    """Return the summaries of the groups of consecutive rows that begin at some places."""
+    return {name: function.reduceat(rows[name], starts) for name, function in _SUMMARIES.items()}
 
 
 def merged(*parts: Runs) -> Runs:
@@ -73,8 +83,19 @@ def merged(*parts: Runs) -> Runs:
     return runs
 
 
-def observed(runs: Runs, breaks: Breaks, *, is_joined: bool, has_lost_files: bool) -> list[list[int]]:
-    """Return the series, start and end of each span that one camera and model have observed.
+def overlapping(runs: Runs) -> tuple[Integers, Integers]:
+    """Return the series of pairs of runs that cover the same time, beyond what a drifting clock explains."""
+    order = np.argsort(runs["start"], kind="stable")
+    series, start, end = runs["series"][order], runs["start"][order], runs["end"][order]
+    latest = np.maximum.accumulate(np.where(end == np.maximum.accumulate(end), np.arange(len(end)), 0))[:-1]
+    overlaps = end[latest] - start[1:] > _drift(runs["length"][order][latest]) + TOLERANCE
+    return series[latest[overlaps]], series[1:][overlaps]
+
+
+def observed(runs: Runs, breaks: Breaks, *, is_joined: bool, has_lost_files: bool) -> Integers:
+    """Return the spans that one camera and model have observed: (S, 5).
+
+    Each has its series, start and end, and the longest pause by which it could continue an earlier and a later file.
 
     Args:
         runs: their runs, as `merged` sorts them.
@@ -102,14 +123,25 @@ def observed(runs: Runs, breaks: Breaks, *, is_joined: bool, has_lost_files: boo
     interval = np.maximum(intervals[earlier], intervals[later])
     interval[interval == 0] = np.quantile(usual, 0.5, method="lower") if len(usual) else 0
     is_trusted = runs["states_gap"][later] & (not has_lost_files)
-    limits = np.minimum(np.where(is_trusted, 2 * interval + _MAX_LEAD, interval + TOLERANCE), MAX_INTERVAL)
-    is_linked = closes[earlier] & opens[later] & (pauses > 0) & (pauses <= limits)
+    drift = _drift(runs["length"][earlier]) * runs["states_gap"][later]
+    limits = np.where(is_trusted, 2 * interval + _MAX_LEAD, interval + TOLERANCE)
+    limits = np.minimum(np.maximum(limits, interval + TOLERANCE + drift), MAX_INTERVAL)
+    is_linked = closes[earlier] & opens[later] & (pauses > -drift) & (pauses <= limits) & (end[later] > end[earlier])
     start[later[is_linked]] = end[earlier[is_linked]]
+    # A selection may also cut a file, or the time range of a job.
+    reach = np.minimum(2 * np.where(intervals > 0, intervals, interval.max(initial=0)) + _MAX_LEAD, MAX_INTERVAL)
+    reach = np.maximum(reach, _drift(runs["length"]) + TOLERANCE).astype(np.int64)
+    back, ahead = (reach * (joins | (runs["first"] > 0)) * is_first * (before == 0))[order], (reach * closes)[order]
 
     series, start, end = series[order], start[order], end[order]
     begins = ~(_repeats(series) & (start == np.roll(end, 1)))
-    spans: list[list[int]] = np.column_stack([series[begins], start[begins], end[np.roll(begins, -1)]]).tolist()
-    return spans
+    ends = np.roll(begins, -1)
+    return np.column_stack([series[begins], start[begins], end[ends], back[begins], ahead[ends]])
+
+
+def _drift(lengths: Integers) -> npt.NDArray[np.floating[Any]]:
+    """Return by how much a clock may drift during files of some lengths."""
+    return MAX_DRIFT * lengths
 
 
 def _repeats(*columns: Integers) -> npt.NDArray[np.bool_]:

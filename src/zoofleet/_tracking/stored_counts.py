@@ -3,30 +3,49 @@
 from __future__ import annotations
 
 import warnings
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Final, NamedTuple
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, Protocol
 
 import numpy as np
 import pyarrow as pa
+from google.protobuf.message import DecodeError
 from pyarrow import compute as pc
 
-from zoofleet._tracking.periods import MAX_INTERVAL, MICRO, TOLERANCE, Calendar, PeriodSums, no_clock_time
-from zoofleet._tracking.regions import Region, add_counts
-from zoofleet._tracking.runs import NO_FRAME, Breaks, Integers, Runs, merged, observed
+from zoofleet._tracking.periods import DAY, MAX_INTERVAL, MICRO, Calendar, PeriodSums, no_clock_time
+from zoofleet._tracking.regions import Region
+from zoofleet._tracking.runs import NO_FRAME, Breaks, Integers, Runs, merged, summaries
+from zoofleet._tracking.selection import EVERYTHING, Selection
+from zoofleet._tracking.series import Findings, Kind, Series, add_series
 from zoofleet._values.count_history import CountHistory
+from zoofleet._values.recordings import STARTS_EARLY
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
+from zoofleet.v1.video_ranges_pb2 import RecordingCheckpoint
+from zoofleet.v1.vision_pb2 import RecordingState
 
-__all__ = ["COLUMNS", "stored_counts"]
+__all__ = ["COLUMNS", "FIELDS", "TEXTS", "Rows", "stored_counts"]
 
-_TEXTS: Final = ("camera", "_manifest", "model", "task_digest", "video", "_key")
-_TYPES: Final = dict.fromkeys(_TEXTS, pa.string()) | {
+_SERIES: Final = ("camera", "_manifest", "_job", "model", "task_digest")
+TEXTS: Final = (*_SERIES, "video", "_key")
+"""The columns of texts, which may be dictionaries."""
+
+_TYPES: Final = {
     "frame": pa.int64(),
     "pts": pa.float64(),
     "time": pa.timestamp("us", "UTC"),
     "gap_seconds": pa.float64(),
 }
-COLUMNS: Final = (*_TYPES, "error", "events", "lines", "zones", "stream", "outage")
+FIELDS: Final = {
+    "error": ("message",),
+    "events": ("type", "name", "category", "dwell_seconds"),
+    "lines": ("name",),
+    "zones": ("name",),
+}
+"""What is used of the nested columns."""
+
+COLUMNS: Final = (*TEXTS, *_TYPES, *FIELDS, "_checkpoint", "stream", "outage")
 """The columns that are read. Any may be missing."""
 
 _BLOCK_ROWS: Final = 1 << 16
@@ -34,54 +53,54 @@ _BLOCK_ROWS: Final = 1 << 16
 _ORIGIN_SHIFT: Final = 123_457
 """Microseconds that move a file's start, which is usually round, away from where rounding errors change its second."""
 
-
-class _Series(NamedTuple):
-    """What the rows of one task on one recording have in common."""
-
-    camera: str
-    manifest: str
-    model: str
-    task_digest: str
+_MODEL_DIGITS: Final = 8
+"""The end of a `_key` that stands for the model. The rest stands for the video."""
 
 
-def stored_counts(read: Callable[[], Iterable[pa.Table]], calendar: Calendar) -> CountHistory:
-    """Return the counts in some tables, and warn about what they leave out.
+class Rows(Protocol):
+    """The rows of an output."""
 
-    Args:
-        read: yields the tables, with rows in any order. It is called again if frames failed in the middle of a file.
-        calendar: the periods.
+    @property
+    def job_times(self) -> Mapping[str, int]:
+        """The creation times of the jobs that wrote them, as far as they are known."""
+
+    def read(self, selection: Selection) -> Iterable[pa.Table]:
+        """Yield at least the selected rows, in any order."""
+
+    def may_have_skipped(self, camera: str, start: int, end: int) -> bool:
+        """Return whether the last `read` may have left out rows of a camera between two times in microseconds."""
+
+
+def stored_counts(rows: Rows, calendar: Calendar, selection: Selection) -> CountHistory:
+    """Return the counts in an output, and warn about what they leave out.
 
     Raises:
-        FailedPreconditionError: no row has counts and a clock time.
+        FailedPreconditionError: no selected row has counts and a clock time.
         InvalidArgumentError: a column has the wrong type.
     """
-    scan = _Scan(read(), calendar.step, Breaks(*np.zeros((2, 0), np.int64)))
-    files, breaks = scan.runs["file"], scan.breaks
-    if (breaks.up_to(files, scan.runs["first"]) != breaks.up_to(files, scan.runs["last"])).any():
-        scan = _Scan(read(), calendar.step, breaks)
-    for note in scan.notes():
+    scan = _Scan(rows.read(selection), selection, Breaks(*np.zeros((2, 0), np.int64)))
+    if (found := scan.findings()) is None:
+        raise _nothing_found(rows, scan, calendar, selection)
+    files, breaks = found.runs["file"], found.breaks
+    if (breaks.up_to(files, found.runs["first"]) != breaks.up_to(files, found.runs["last"])).any():
+        scan = _Scan(rows.read(selection), selection, breaks)  # frames failed in the middle of a file
+        found = scan.findings() or found
+    sums = PeriodSums(calendar, selection)
+    for day, video in scan.videos.items():
+        sums.name(day, video)
+    for note in (*scan.notes(found.runs), *add_series(sums, found, selection, rows.job_times, rows.may_have_skipped)):
         warnings.warn(note, stacklevel=3)
-    cameras = _cameras(scan)
-    regions = _regions(scan, cameras)
-    sums = PeriodSums(calendar)
-    members, failures = defaultdict(list), np.concatenate(scan.failures, axis=1)
-    lost = set(failures[0, ~np.isin(failures[1], scan.runs["file"])].tolist())
-    for series, number in scan.series.items():
-        members[cameras[number], series.model, bool(series.camera)].append(number)
-    shown = {(camera, region) for camera, own in zip(cameras, regions, strict=True) for region in own.values()}
-    for camera, region in sorted(shown, key=_order):
-        sums.include(camera, [region])
-    for (camera, _, is_named), numbers in members.items():
-        if (is_own := np.isin(scan.runs["series"], numbers)).any():
-            runs = {name: values[is_own] for name, values in scan.runs.items()}
-            spans = observed(runs, scan.breaks, is_joined=is_named, has_lost_files=not lost.isdisjoint(numbers))
-            for number, start, end in spans:
-                sums.observe(camera, regions[number].values(), start, end)
-    for (number, time, kind, name, category), (count, dwell) in scan.events.items():
-        region, is_inward = regions[number][_region_of(kind, name)], kind in ("in", "enter")
-        counts = region.counts_in(sums.part(cameras[number], time))
-        add_counts(counts, category, count * is_inward, count * (not is_inward), dwell)
     return sums.history()
+
+
+def _nothing_found(rows: Rows, scan: _Scan, calendar: Calendar, selection: Selection) -> FailedPreconditionError:
+    if scan.untimed:
+        return no_clock_time(scan.untimed)
+    if selection == EVERYTHING:
+        return FailedPreconditionError("it has no frame that was analyzed with a line or zone")
+    tables = rows.read(replace(selection, cameras=frozenset())) if selection.cameras else ()
+    others = {name for table in tables for name in _texts(table, "camera").dictionary.to_pylist()}
+    return selection.nothing_found(calendar, others - selection.cameras)
 
 
 class _Scan:
@@ -89,78 +108,129 @@ class _Scan:
 
     Args:
         tables: the rows.
-        step: the seconds for which events are summed.
+        selection: rows of other cameras are ignored.
         known: the breaks at which runs end.
 
     Attributes:
-        series: the number of each series.
-        regions: the lines and zones that the rows of each series name.
-        events: the count and dwell time, by series, time in seconds, type, name and category.
-        failures: (2, N) each: the series and file of errors.
-        runs: those of all frames with counts and a time.
-        breaks: all breaks.
+        videos: a video of each day since the epoch.
+        untimed: a video without clock time.
     """
 
-    def __init__(self, tables: Iterable[pa.Table], step: int, known: Breaks) -> None:
-        self.series: dict[_Series, int] = {}
-        self.regions: dict[int, set[Region]] = defaultdict(set)
-        self.events: dict[tuple[int, int, str, str, str], tuple[int, float]] = {}
-        self.failures: list[Integers] = []
-        self._step, self._known = step, known
+    def __init__(self, tables: Iterable[pa.Table], selection: Selection, known: Breaks) -> None:
+        self.videos: dict[int, str] = {}
+        self.untimed = ""
+        self._selection, self._known = selection, known
+        self._series: dict[Series, int] = {}
+        self._regions: dict[int, set[Region]] = defaultdict(set)
+        self._kinds: dict[Kind, int] = {}
+        self._items: set[tuple[str, int]] = set()
+        self._failures: dict[tuple[int, int, bool], str] = {}
+        """The videos with errors, by series, file, and whether the error is only about an overlap."""
+        self._checkpointed: set[int] = set()
         self._runs: list[Runs] = []
+        self._events: list[Runs] = []
         self._breaks: list[Integers] = []
-        self._untimed = self._failed = ""
-        """A video without clock time, and one with an error."""
         for rows in _blocks(tables):
             try:
                 self._add(rows)
             except (pa.ArrowException, KeyError, TypeError) as error:
                 raise InvalidArgumentError(f"its columns are not those of results: {str(error)[:200]}") from None
-        if not self._runs:
-            if self._untimed:
-                raise no_clock_time(self._untimed)
-            raise FailedPreconditionError("it has no frame that was analyzed with a line or zone")
-        self.runs = merged(*self._runs)
-        self._runs.clear()
-        self.breaks = Breaks(*np.concatenate(self._breaks, axis=1))
 
-    def notes(self) -> Iterator[str]:
+    def findings(self) -> Findings | None:
+        """Return what the rows say; None if no frame has counts and a time."""
+        if not self._runs:
+            return None
+        self._runs = [runs := merged(*self._runs)]
+        failed = np.array([key[:2] for key in self._failures], np.int64).reshape(-1, 2)
+        return Findings(
+            series=list(self._series),
+            regions=self._regions,
+            kinds=list(self._kinds),
+            items=self._items,
+            runs=runs,
+            events={name: np.concatenate([each[name] for each in self._events]) for name in self._events[0]},
+            breaks=Breaks(*np.concatenate(self._breaks, axis=1)),
+            with_lost_files=set(failed[~np.isin(failed[:, 1], runs["file"]), 0].tolist()),
+        )
+
+    def notes(self, runs: Runs) -> Iterator[str]:
         """Yield what a reader of the counts must know."""
-        if self._untimed:
-            yield f"the counts leave out videos without a clock time, such as {self._untimed}"
-        if self._failed:
-            yield f"the counts leave out footage that failed, such as in {self._failed}"
-        if (self.runs["beginnings"] > 1).any():
+        if self.untimed:
+            yield f"the counts leave out videos without a clock time, such as {self.untimed}"
+        is_selected = (runs["end"] >= self._selection.since * MICRO) & (runs["start"] < self._selection.until * MICRO)
+        files = np.array([file for _, file, _ in self._failures], np.int64)
+        matters = np.isin(files, runs["file"][is_selected]) | ~np.isin(files, runs["file"])
+        videos = {key[2]: video for (key, video), keep in zip(self._failures.items(), matters, strict=True) if keep}
+        if False in videos:
+            yield f"the counts leave out footage that failed, such as in {videos[False]}"
+        if True in videos:
+            yield f"by its name, {videos[True]} overlaps the previous file, so objects may be counted twice"
+        if (runs["beginnings"][is_selected] > 1).any():
             yield "several videos have the same name and time, and their counts are added together"
 
     def _add(self, rows: pa.Table) -> None:
         if "stream" in rows.column_names and "outage" in rows.column_names:
             raise FailedPreconditionError("it is a live camera's; use 'zoofleet cameras counts'")
         is_wanted = _is_set(rows, "video") & (_is_set(rows, "events") | _is_set(rows, "error"))
+        if self._selection.cameras:
+            cameras = _texts(rows, "camera")
+            is_selected = np.array([name in self._selection.cameras for name in cameras.dictionary.to_pylist()])
+            is_wanted &= is_selected[_numbers(cameras.indices)]
         if not is_wanted.any():
             return
         rows = rows if is_wanted.all() else rows.filter(is_wanted)
-        columns = {name: _column(rows, name) for name in _TYPES}
-        columns["manifest"] = columns.pop("_manifest")
-        hashes = {name: _hashes(name, columns[name]) for name in (*_Series._fields, "video", "_key")}
-        series = self._series_of(columns, np.bitwise_xor.reduce([hashes[name] for name in _Series._fields]))
-        files = hashes["manifest"] ^ hashes["model"] ^ hashes["video"]
-        frames, times = _numbers(columns["frame"]).clip(0, NO_FRAME), _numbers(columns["time"].cast(pa.int64()))
+        # Texts repeat for the rows of a file, so they are looked at once per stretch of such rows.
+        texts = {name: _texts(rows, name) for name in TEXTS}
+        begins = _changes(*(_numbers(each.indices) for each in texts.values()))
+        stretches = np.cumsum(begins) - 1
+        texts = {name: each.filter(begins) for name, each in texts.items()}
+        hashes = {name: _hashes(name, each) for name, each in texts.items()}
+        series = self._series_of(texts, np.bitwise_xor.reduce([hashes[name] for name in _SERIES]))
+        files = hashes["_manifest"] ^ hashes["_job"] ^ hashes["model"] ^ hashes["video"]
+        frames = _numbers(_column(rows, "frame")).clip(0, NO_FRAME)
         is_failed, is_timed = _is_set(rows, "error"), _is_set(rows, "time")
-        is_break, is_counted = is_failed | (_numbers(columns["gap_seconds"]) > 0), is_timed & ~is_failed
-        self._breaks.append(np.stack([files[is_break], frames[is_break]]))
-        self.failures.append(np.stack([series[is_failed], files[is_failed]]))
-        self._failed = self._failed or _first(columns["video"], is_failed)
-        self._untimed = self._untimed or _first(columns["video"], ~is_failed & ~is_timed)
+        is_break = is_failed | (_numbers(_column(rows, "gap_seconds")) > 0)
+        self._breaks.append(np.stack([files[stretches[is_break]], frames[is_break]]))
+        if is_failed.any():
+            messages = pc.struct_field(rows["error"].filter(is_failed), "message").fill_null("").to_pylist()
+            for at, message in zip(stretches[is_failed].tolist(), messages, strict=True):
+                key = int(series[at]), int(files[at]), message.startswith(STARTS_EARLY)
+                self._failures.setdefault(key, texts["video"][at].as_py())
+        if not self.untimed and (is_untimed := ~is_failed & ~is_timed).any():
+            self.untimed = texts["video"][stretches[is_untimed.argmax()]].as_py()
+        if "_checkpoint" in rows.column_names:
+            self._add_checkpoints(rows["_checkpoint"], series, stretches)
+        is_counted = is_timed & ~is_failed
         if not is_counted.any():
             return
-        origins = (times - _numbers(columns["pts"]) * MICRO + _ORIGIN_SHIFT) // MICRO
-        runs = {
-            "series": series,
-            "file": files,
-            "copy": hashes["_key"] ^ origins.astype(np.int64),
-            "piece": self._known.up_to(files, frames),
-            "hour": times // MAX_INTERVAL,
+        if not is_counted.all():
+            rows, stretches, frames = rows.filter(is_counted), stretches[is_counted], frames[is_counted]
+        times = _numbers(_column(rows, "time").cast(pa.int64()))
+        keys = {"series": series, "file": files, "copy": hashes["_key"]}
+        self._add_runs(rows, keys, stretches, frames, times, texts["video"])
+        self._add_regions(rows, series[stretches])
+        self._add_events(rows["events"], series, stretches, times)
+
+    def _series_of(self, texts: Mapping[str, pa.Array], hashes: Integers) -> Integers:
+        """Return the number of each stretch's series, given its hash. Note the videos of those without a camera."""
+        _, places, inverse = np.unique(hashes, return_index=True, return_inverse=True)
+        found = zip(*(texts[name].take(places).to_pylist() for name in _SERIES), strict=True)
+        own = [Series(*each) for each in found]
+        numbers: Integers = np.array([self._series.setdefault(each, len(self._series)) for each in own])[inverse]
+        is_unnamed = np.array([not each.camera for each in own])[inverse]
+        keys = texts["_key"].filter(is_unnamed).to_pylist()
+        self._items.update(zip((key[:-_MODEL_DIGITS] for key in keys), numbers[is_unnamed].tolist(), strict=True))
+        return numbers
+
+    def _add_runs(
+        self, rows: pa.Table, keys: Runs, stretches: Integers, frames: Integers, times: Integers, videos: pa.Array
+    ) -> None:
+        """Add counted rows. `keys` and `videos` have a value for each stretch."""
+        lengths = (_numbers(_column(rows, "pts")) * MICRO).astype(np.int64)
+        origins, hours = (times - lengths + _ORIGIN_SHIFT) // MICRO, times // MAX_INTERVAL
+        pieces = self._known.up_to(keys["file"][stretches], frames) if len(self._known) else np.zeros_like(frames)
+        starts = np.flatnonzero(_changes(stretches, origins, hours, pieces))
+        values = {
             "start": times,
             "end": times,
             "first": frames,
@@ -170,80 +240,47 @@ class _Scan:
             "count": np.ones_like(frames),
             "beginnings": (frames == 0).astype(np.int64),
             "states_gap": _is_set(rows, "gap_seconds"),
+            "length": lengths,
         }
-        self._runs.append(merged({name: values[is_counted] for name, values in runs.items()}))
-        if sum(len(each["file"]) for each in self._runs) > 2 * len(self._runs[0]["file"]) + _BLOCK_ROWS:
-            self._runs = [merged(*self._runs)]
-        self._add_regions(rows, series)
-        self._add_events(rows["events"].filter(is_counted), series[is_counted], times[is_counted])
+        runs = {name: each[stretches[starts]] for name, each in keys.items()}
+        runs |= {"copy": runs["copy"] ^ origins[starts], "piece": pieces[starts], "hour": hours[starts]}
+        self._runs.append(runs | summaries(values, starts))
+        if len(starts) > len(frames) // 2:  # rows that are not in order would otherwise take memory by the frame
+            self._runs[-1] = merged(self._runs[-1])
+            if sum(len(each["file"]) for each in self._runs) > 2 * len(self._runs[0]["file"]) + _BLOCK_ROWS:
+                self._runs = [merged(*self._runs)]
+        days, places = np.unique(times[starts] // (DAY * MICRO), return_index=True)
+        for day, video in zip(days.tolist(), videos.take(stretches[starts[places]]).to_pylist(), strict=True):
+            self.videos.setdefault(day, video)
 
-    def _series_of(self, columns: Mapping[str, pa.Array], hashes: Integers) -> Integers:
-        """Return the number of each row's series, given its hash."""
-        _, places, inverse = np.unique(hashes, return_index=True, return_inverse=True)
-        found = zip(*(columns[name].take(places).fill_null("").to_pylist() for name in _Series._fields), strict=True)
-        return np.array([self.series.setdefault(_Series(*each), len(self.series)) for each in found]).take(inverse)
+    def _add_checkpoints(self, checkpoints: pa.ChunkedArray, series: Integers, stretches: Integers) -> None:
+        """Note the lines in one checkpoint of each series. Rows name only those that have had an event."""
+        places = np.flatnonzero(checkpoints.is_valid().to_numpy())
+        for number, at in zip(*np.unique(series[stretches[places]], return_index=True), strict=True):
+            if number not in self._checkpointed:
+                with suppress(DecodeError):
+                    stored = RecordingCheckpoint.FromString(checkpoints[places[at]].as_py())
+                    for state in RecordingState.FromString(stored.state).checkpoint.tracking:
+                        self._regions[number].update(Region(line.name, is_zone=False) for line in state.lines)
+                        self._checkpointed.add(number)
 
     def _add_regions(self, rows: pa.Table, series: Integers) -> None:
         for column in ("lines", "zones"):
-            names = pc.struct_field(pc.list_flatten(rows[column]), "name").fill_null("")
-            pairs = pa.table({"series": series[_numbers(pc.list_parent_indices(rows[column]))], "name": names})
-            for each in pairs.group_by(pairs.column_names, use_threads=False).aggregate([]).to_pylist():
-                self.regions[each["series"]].add(Region(each["name"], column == "zones"))
+            names = _dictionary(pc.struct_field(pc.list_flatten(rows[column]), "name"))
+            owners, codes = series[_numbers(pc.list_parent_indices(rows[column]))], _numbers(names.indices)
+            for pair in pc.unique(owners << 32 | codes).to_pylist():
+                self._regions[pair >> 32].add(Region(names.dictionary[pair & NO_FRAME].as_py(), column == "zones"))
 
-    def _add_events(self, lists: pa.ChunkedArray, series: Integers, times: Integers) -> None:
+    def _add_events(self, lists: pa.ChunkedArray, series: Integers, stretches: Integers, times: Integers) -> None:
         events, places = pc.list_flatten(lists), _numbers(pc.list_parent_indices(lists))
-        keys = {"series": series[places], "time": times[places] // (self._step * MICRO) * self._step}
-        keys |= {name: pc.struct_field(events, name).fill_null("") for name in ("type", "name", "category")}
-        table = pa.table(keys | {"dwell": pc.struct_field(events, "dwell_seconds").fill_null(0)})
-        sums = table.group_by(list(keys), use_threads=False).aggregate([("dwell", "count"), ("dwell", "sum")])
-        for each in sums.to_pylist():
-            key = each["series"], each["time"], each["type"], each["name"], each["category"]
-            count, dwell = self.events.get(key, (0, 0.0))
-            self.events[key] = count + each["dwell_count"], dwell + each["dwell_sum"]
-            self.regions[each["series"]].add(_region_of(each["type"], each["name"]))
-
-
-def _cameras(scan: _Scan) -> list[str]:
-    """Return the camera of each series. Manifests that cover the same time cannot be one camera, so they name it."""
-    all_series, order = list(scan.series), scan.runs["start"].argsort()
-    latest: dict[tuple[str, str], tuple[int, str]] = {}  # the end of a camera's runs so far, and its manifest
-    shared = set()
-    for number, start, end in zip(
-        *(scan.runs[name][order].tolist() for name in ("series", "start", "end")), strict=True
-    ):
-        series = all_series[number]
-        reached, manifest = latest.get((series.camera, series.model), (start, ""))
-        if start < reached - TOLERANCE and manifest != series.manifest:
-            shared.add(series.camera)
-        if end >= reached:
-            latest[series.camera, series.model] = end, series.manifest
-    return [
-        f"{each.camera} {each.manifest or '(uploaded)'}".lstrip() if each.camera in shared else each.camera
-        for each in scan.series
-    ]
-
-
-def _regions(scan: _Scan, cameras: list[str]) -> list[dict[Region, Region]]:
-    """Return the lines and zones of each series, and how each is shown: with its model if several have its name."""
-    of_tasks: dict[tuple[str, str], set[Region]] = defaultdict(set)
-    for series, number in scan.series.items():
-        of_tasks[series.model, series.task_digest] |= scan.regions[number]
-    found = [(cameras[at], each.model, of_tasks[each.model, each.task_digest]) for each, at in scan.series.items()]
-    users = {(camera, region, model) for camera, model, regions in found for region in regions}
-    uses = Counter((camera, region) for camera, region, _ in users)
-    return [
-        {region: region._replace(model=model if uses[camera, region] > 1 else "") for region in regions}
-        for camera, model, regions in found
-    ]
-
-
-def _order(pair: tuple[str, Region]) -> tuple[str, bool, str]:
-    _, region = pair
-    return region.model, region.is_zone, region.name
-
-
-def _region_of(kind: str, name: str) -> Region:
-    return Region(name, is_zone=kind in ("enter", "exit"))
+        fields = {name: _dictionary(pc.struct_field(events, name)) for name in Kind._fields}
+        hashes = np.bitwise_xor.reduce([_hashes(name, each) for name, each in fields.items()])
+        _, firsts, inverse = np.unique(hashes, return_index=True, return_inverse=True)
+        found = zip(*(each.take(firsts).to_pylist() for each in fields.values()), strict=True)
+        kinds = np.array([self._kinds.setdefault(Kind(*each), len(self._kinds)) for each in found], np.int32)
+        dwell = _numbers(pc.struct_field(events, "dwell_seconds").cast(pa.float64()))
+        owners = series[stretches[places]].astype(np.int32)
+        self._events.append({"series": owners, "time": times[places], "kind": kinds[inverse], "dwell": dwell})
 
 
 def _blocks(tables: Iterable[pa.Table]) -> Iterator[pa.Table]:
@@ -278,11 +315,30 @@ def _numbers(values: pa.Array) -> Any:
     return values.fill_null(0).to_numpy()
 
 
-def _first(texts: pa.Array, mask: Any) -> str:
-    return str(texts[mask.argmax()].as_py()) if mask.any() else ""
+def _changes(*columns: Integers) -> Any:
+    """Return which rows differ from the previous one."""
+    changes = np.zeros(len(columns[0]), np.bool_)
+    changes[0] = True
+    for each in columns:
+        changes[1:] |= each[1:] != each[:-1]
+    return changes
 
 
-def _hashes(column: str, texts: pa.Array) -> Integers:
-    encoded = texts.fill_null("").dictionary_encode()
-    hashes = np.array([hash(column + text) for text in encoded.dictionary.to_pylist()], np.int64)
-    return hashes.take(np.asarray(encoded.indices))
+def _texts(rows: pa.Table, name: str) -> pa.DictionaryArray:
+    return _dictionary(rows[name] if name in rows.column_names else pa.chunked_array([pa.nulls(len(rows))]))
+
+
+def _dictionary(texts: pa.ChunkedArray) -> pa.DictionaryArray:
+    """Return texts as a dictionary, in which null is the empty text."""
+    encoded = texts.combine_chunks()
+    if not pa.types.is_dictionary(encoded.type):
+        encoded = encoded.cast(pa.string()).dictionary_encode()
+    if not encoded.null_count:
+        return encoded
+    values = pa.concat_arrays([encoded.dictionary, pa.array([""], encoded.dictionary.type)])
+    return pa.DictionaryArray.from_arrays(encoded.indices.fill_null(len(values) - 1), values, safe=False)
+
+
+def _hashes(column: str, texts: pa.DictionaryArray) -> Integers:
+    hashes = np.array([hash(column + text) for text in texts.dictionary.to_pylist()], np.int64)
+    return hashes.take(np.asarray(texts.indices))

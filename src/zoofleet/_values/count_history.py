@@ -107,7 +107,8 @@ class CountHistory:
     """The counts of a camera, a job or an output over time.
 
     Attributes:
-        periods: consecutive periods, oldest first. None lies before the camera was added, or in the future.
+        periods: consecutive periods, oldest first. None lies before the camera was added, or in the future. In a job
+            or an output, a pause of more than a year has no periods.
         untimed: what Zoofleet 0.3 counted. It is part of the camera's totals, but of no period.
         expired_before: if requested periods have expired, the start of the oldest complete one, UTC.
     """

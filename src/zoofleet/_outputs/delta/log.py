@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 from urllib.parse import unquote
 
 from zoofleet._outputs.base import Layout
@@ -275,6 +275,13 @@ class Snapshot:
             builder.add(rows)
         return replace(file, statistics=builder.build())
 
+    def open(self, file: DataFile) -> BinaryIO:
+        """Open a data file. Raises InvalidArgumentError if it is missing."""
+        try:
+            return self._opener(file.name)
+        except NotFoundError:
+            raise InvalidArgumentError(f"its data file {file.name[:200]} is missing") from None
+
     def scan(self, columns: Sequence[str] | None = None) -> Iterator[Any]:
         """Yield the `batches` of all data files."""
         for file in self.files:
@@ -294,11 +301,7 @@ class Snapshot:
         stored = pa.schema(self.stored[name].with_nullable(True) for name in schema.names)
         is_narrow = not any(pa.types.is_list(each.type) for each in schema)
         constants, deleted, start = self.partitions.get(file.name, {}), self.deleted(file), 0
-        try:
-            opened = self._opener(file.name)
-        except NotFoundError:
-            raise InvalidArgumentError(f"its data file {file.name[:200]} is missing") from None
-        with opened, damage(file.name):
+        with self.open(file) as opened, damage(file.name):
             for batch in self._guard.batches(opened, stored, 8192 if is_narrow else 1024):
                 size, start = batch.num_rows, start + batch.num_rows
                 arrays = [

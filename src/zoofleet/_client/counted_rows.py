@@ -18,7 +18,8 @@ from zoofleet._tracking.periods import MICRO
 from zoofleet._tracking.selection import Selection
 from zoofleet._tracking.stored_counts import COLUMNS, FIELDS, TEXTS, Rows
 
-_BATCH_ROWS: Final = 1 << 16
+_BATCH_ROWS: Final = 1 << 17
+"""Enough for most row groups, whose dictionaries come again with each batch."""
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """Nightly runs and their reports, with imperfect clocks, changed models and damaged files."""
 
 import math
+import signal
 import subprocess
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -26,6 +27,7 @@ from zoofleet import (
     read_output,
 )
 from zoofleet._local.redis_server import RedisServer
+from zoofleet._outputs.updates.unfinished import Unfinished
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -136,6 +138,23 @@ def test_until_a_time_before_now_leaves_the_latest_file_to_a_later_run(fleet, si
     code, printed = command(fleet, site, "--since", "1d ago", "--until", "10s ago")
     assert code == 0 and "1 segment," in printed
     assert totals(site / "table") == {"mid": 6}
+
+
+def test_an_interrupted_run_until_a_time_before_now_is_resumed(fleet, site):
+    paths = [record(site, start) for start in (0, 10)]
+    words = [PYTHON, "-m", "zoofleet", "submit", *paths, "--layout", LAYOUT, "--until", "10m ago", "-m", DETECTOR]
+    words += ["--line", LINE, "--out", site / "out", "--address", fleet.addresses[0]]
+    worker = fleet.processes["a"]
+    worker.send_signal(signal.SIGSTOP)
+    with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as first:
+        try:
+            block_until(lambda: (marker := Unfinished.read(site / "out")) and marker.jobs, "the job is queued")
+        finally:
+            first.kill()
+            worker.send_signal(signal.SIGCONT)
+    (job,) = Unfinished.read(site / "out").jobs
+    assert f"Resuming {job}" in subprocess.run(words, capture_output=True, text=True, check=True).stderr
+    assert totals(site / "out") == {"mid": 4}
 
 
 def test_until_a_duration_does_not_stop_the_counting_silently(fleet, site):

@@ -67,7 +67,8 @@ class Recording:
         start_time: the time of the first frame. If None, file names and then metadata provide it. Requires `joined`.
         time_zone: the IANA time zone of times in file names, and of naive datetimes here.
         since: analyze no earlier frames. A clock time, seconds from the start of the recording, or a negative
-            `timedelta` from when the job is created: `-timedelta(minutes=10)` is ten minutes ago.
+            `timedelta` from when the job is created: `-timedelta(minutes=10)` is ten minutes ago. To repeat a
+            `request_id`, fix the time with `at` first.
         until: the exclusive end, likewise.
         layout: where the paths have their time and camera, such as `%Y-%m-%d/%H/{camera}/%M.%S`. Every file must match.
     """

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import chain, pairwise, zip_longest
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from zoofleet._inputs.cursors import SkipCounts
 from zoofleet._inputs.ranges import RangeItem, pack
@@ -17,27 +18,27 @@ from zoofleet._inputs.reading.guard import WITHIN_BUDGET
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._inputs.videos import RANGE_VIDEOS, video_name
 from zoofleet._media.discovery import FileKind
+from zoofleet._outputs.delta.footage_files import MAX_FILE_SECONDS
+from zoofleet._outputs.delta.log import CHECKPOINT, has_table, read_snapshot
 from zoofleet._outputs.guard import Charge
 from zoofleet._storage.calls import progress
+from zoofleet._storage.folder_files import FolderFiles
 from zoofleet._storage.storage import Storage
 from zoofleet._values.recordings import TOLERANCE, clock_limits, has_time_range
 from zoofleet._values.video_names import NameCheck, camera_of, named_time, order_of, series_of
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.manifests.checkpoints import ArchiveFile, Resumption, find_resumptions
+from zoofleet.scheduler.manifests.archive_files import LIST_MEMORY, ArchiveFile, CameraFiles, Resumption
 from zoofleet.scheduler.manifests.reader import ManifestReader
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import jobs_pb2, ranges_pb2
 
+if TYPE_CHECKING:
+    from zoofleet.scheduler.manifests.resuming import Resumer
+
 _JOINED_VIDEOS: Final = 256
 """Files per range of a joined recording."""
-
-_FILE_BYTES: Final = 1024
-"""Memory per selected file, beyond its item."""
-
-_MAX_FILE_SECONDS: Final = 24 * 3600
-"""An unreadable file that starts this long before the time range is taken to be outside it."""
 
 
 def is_archive(spec: jobs_pb2.Job) -> bool:
@@ -69,7 +70,7 @@ class ArchiveReader(ManifestReader):
 
     def _unread(self) -> Iterator[StagedItem]:
         if not self.first and not self.page:
-            with WITHIN_BUDGET.memory("the list of its videos, which --since can shorten") as charge:
+            with WITHIN_BUDGET.memory(LIST_MEMORY) as charge:
                 plan = self._plan(charge)
             if plan is not None:
                 yield plan
@@ -77,46 +78,66 @@ class ArchiveReader(ManifestReader):
     def _plan(self, charge: Charge) -> ArchivePlan | None:
         skipped: Counter[str] = Counter()
         self._selection.counts = skipped
-        cameras: dict[str, list[ArchiveFile]] = defaultdict(list)
-        for file in self._files(skipped, charge):
-            cameras[camera_of(file.name, self._options.layout) if self._options.joined else ""].append(file)
+        cameras = self._cameras(skipped, charge)
         if not cameras and not +skipped:
             return None
-        resumptions: dict[str, list[Resumption]] = {}
-        if self._options.joined:
-            for files in cameras.values():
-                self._order(files)
-            if self._spec.output.format == jobs_pb2.Output.FORMAT_DELTA:
-                resumptions = find_resumptions(self._outputs, self._spec, cameras, charge, self.choices.warn)
-        chains = []
-        for number, (camera, files) in enumerate(cameras.items()):
-            runs = resumptions.get(camera, [Resumption(range(len(files)))])
-            running = set(chain.from_iterable(run.places for run in runs))
-            done = (file for place, file in enumerate(files) if place not in running)
-            skipped.update(FileKind.OUTSIDE_TIME_RANGE if each.is_marginal else each.done_reason for each in done)
-            chains.append(self._ranges(number, files, runs))
+        chains: dict[int, list[ranges_pb2.Range]] = {}
+        with self._resumer() as resumer:
+            for may_wait in (len(cameras) > 1, False):
+                for number, (camera, held) in enumerate(cameras.items()):
+                    if number in chains:
+                        continue
+                    with held.opened() as (files, charge_camera):
+                        if self._options.joined:
+                            self._order(files)
+                        runs: list[Resumption] | None = [Resumption(range(len(files)))]
+                        if resumer is not None:
+                            runs = resumer.resume(camera, files, charge_camera, may_wait=may_wait)
+                        if runs is not None:
+                            skipped.update(_skip_reasons(files, runs))
+                            chains[number] = self._ranges(number, files, runs)
         skipped.update(self.listing.total.by_reason if self.listing else {})
-        in_turn = [each for each in chain.from_iterable(zip_longest(*chains)) if each is not None]
+        in_turn = [each for each in chain.from_iterable(zip_longest(*chains.values())) if each is not None]
         return ArchivePlan("", b"", skipped=SkipCounts(dict(+skipped)), ranges=in_turn)
 
-    def _files(self, skipped: Counter[str], charge: Charge) -> list[ArchiveFile]:
-        """Return the files that may have frames in the time range, in the manifest's order."""
-        found = []
-        check = NameCheck(self._options)
-        for place, entry, is_marginal in self._in_range(self._typed(self._open(0)), skipped):
-            if not self._options.layout:
-                check.add(video_name(entry.item_id))
+    @contextmanager
+    def _resumer(self) -> Iterator[Resumer | None]:
+        """Open the job's table, if it has checkpoints to continue."""
+        folder = FolderFiles(self._outputs, self._spec.output.uri)
+        is_table = self._options.joined and self._spec.output.format == jobs_pb2.Output.FORMAT_DELTA
+        if not (is_table and has_table(folder.open, folder.list)):
+            yield None
+            return
+        from zoofleet.scheduler.manifests.resuming import Resumer
+
+        with read_snapshot(folder.open, folder.list, WITHIN_BUDGET) as snapshot:
+            if CHECKPOINT not in snapshot.schema.names:
+                yield None
+                return
+            resumer = Resumer(snapshot, self._spec, self._storage.can_open, self.choices.warn)
+            yield resumer
+            resumer.finish()
+
+    def _cameras(self, skipped: Counter[str], charge: Charge) -> dict[str, CameraFiles]:
+        """Return the files that may have frames in the time range. Unless they are joined, they have no camera."""
+        cameras: dict[str, CameraFiles] = defaultdict(lambda: CameraFiles(charge))
+        options, check = self._options, NameCheck(self._options)
+        for place, entry, time, is_marginal in self._in_range(self._typed(self._open(0)), skipped):
+            name = video_name(entry.item_id)
+            if not options.layout:
+                check.add(name)
             if self._selection.keeps(entry):
                 staged = self._stage(entry)
-                charge(_FILE_BYTES + 2 * (staged.size + len(staged.item_id)))
-                file = ArchiveFile.of(RangeItem(staged.item_id, staged.data, staged.status), self._options)
-                found.append((place, replace(file, is_marginal=is_marginal)))
-        return [file for _, file in sorted(found)]
+                files = cameras[camera_of(name, options.layout) if options.joined else ""]
+                files.add(
+                    place, RangeItem(str(staged.item_id), staged.data, staged.status), time, is_marginal=is_marginal
+                )
+        return cameras
 
     def _in_range(
         self, entries: Iterable[ManifestItem], skipped: Counter[str]
-    ) -> Iterator[tuple[int, ManifestItem, bool]]:
-        """Yield entries with their places, and whether they can only reach the time range by a rounded name."""
+    ) -> Iterator[tuple[int, ManifestItem, float | None, bool]]:
+        """Yield entries with their places and times, and whether only a rounded name can reach the time range."""
         options = self._options
         since, until = clock_limits(options)
         earlier: dict[str, tuple[float, list[tuple[int, ManifestItem]]]] = {}
@@ -125,13 +146,13 @@ class ArchiveReader(ManifestReader):
             progress()
             time = named_time(name := video_name(entry.item_id), options)
             if time is None or options.HasField("start_time"):  # which shifts the names' times
-                yield place, entry, False
+                yield place, entry, time, False
             elif time >= until + TOLERANCE:
                 skipped[FileKind.OUTSIDE_TIME_RANGE] += 1
             elif time > since - TOLERANCE:
                 if time <= since:
                     covered.add(self._series(name))
-                yield place, entry, time >= until
+                yield place, entry, time, time >= until
             else:
                 # Only a series' last file before the range can reach into it. Chapters share their time.
                 skipped[FileKind.OUTSIDE_TIME_RANGE] += 1
@@ -143,7 +164,7 @@ class ArchiveReader(ManifestReader):
         for series, (time, kept) in earlier.items():
             skipped[FileKind.OUTSIDE_TIME_RANGE] -= len(kept)
             for place, entry in kept:
-                yield place, entry, series in covered or time < since - _MAX_FILE_SECONDS
+                yield place, entry, time, series in covered or time < since - MAX_FILE_SECONDS
 
     def _series(self, name: str) -> str:
         options = self._options
@@ -160,8 +181,10 @@ class ArchiveReader(ManifestReader):
                     "recording; state what the names mean with --layout, or pass a list of the files in their order",
                     "layout",
                 )
-        if self.listing is not None or layout:
-            files.sort(key=lambda file: order_of(file.name, layout))
+        if layout:
+            files.sort(key=lambda file: file.time or 0.0)
+        elif self.listing is not None:
+            files.sort(key=lambda file: order_of(file.name))
         for earlier, later in pairwise(files if layout else ()):
             if earlier.time == later.time:
                 raise InvalidArgumentError(
@@ -183,3 +206,9 @@ class ArchiveReader(ManifestReader):
             earlier.video.handover_name = f"files-{camera}-{number}"
             later.video.after.append(earlier.video.handover_name)
         return ranges
+
+
+def _skip_reasons(files: Sequence[ArchiveFile], runs: Sequence[Resumption]) -> Iterator[str]:
+    running = set(chain.from_iterable(run.places for run in runs))
+    for file in (file for place, file in enumerate(files) if place not in running):
+        yield FileKind.OUTSIDE_TIME_RANGE if file.is_marginal else file.done_reason

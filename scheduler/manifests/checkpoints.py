@@ -1,44 +1,27 @@
 """Finds where each camera of a recording resumes, from the checkpoints in the job's table.
 
-A checkpoint is a value in the last row of a file and model, so it is committed, restored and deleted with the rows that
-it stands for. Each piece of footage names the one that it continues. A camera runs again from the first file that is
-new, has changed, or no longer follows the file that it continued.
+Each piece of footage names the one that it continues. A camera runs again from the first file that is new, has changed,
+has other options, or no longer follows the file that it continued. Footage that only the table has cannot run again, so
+the files after it continue its tracks, even if the options have changed.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from google.protobuf.message import DecodeError
-
-from zoofleet._inputs.ranges import RangeItem
-from zoofleet._inputs.reading.guard import WITHIN_BUDGET
 from zoofleet._inputs.videos import video_of
-from zoofleet._media.discovery import FileKind
-from zoofleet._outputs.delta.log import CHECKPOINT, KEY, MANIFEST, DataFile, Snapshot, has_table, read_snapshot
-from zoofleet._outputs.guard import Charge
-from zoofleet._outputs.updates.identity import ITEM_DIGITS, covers_content, model_name_of
+from zoofleet._outputs.updates.footage import FootageMatcher, Video, may_rewrite
 from zoofleet._storage.calls import progress
-from zoofleet._storage.folder_files import FolderFiles
-from zoofleet._storage.storage import Storage
-from zoofleet._values.layouts import CAMERA
-from zoofleet._values.recordings import ROUNDING, clock_limits, limits_in, recording_digest
-from zoofleet._values.video_names import camera_of, named_time, order_of, series_of
-from zoofleet._wire.sources import uri_name
+from zoofleet._values.recordings import ROUNDING, TOLERANCE, clock_limits, limits_in
+from zoofleet._values.video_names import order_of
 from zoofleet.errors import FailedPreconditionError
-from zoofleet.v1 import jobs_pb2, vision_pb2
-from zoofleet.v1.video_ranges_pb2 import Footage, IndexHandover, RecordingCheckpoint, SpanHandover
-
-_CHECKPOINT_BYTES: Final = 1024
-"""Memory per checkpoint, beyond its footage."""
-
-_OLD_CHECKPOINTS: Final = 1000
-"""Checkpoints before a camera's first file that are collected before all but the latest half are dropped."""
+from zoofleet.scheduler.manifests.archive_files import ArchiveFile, Resumption
+from zoofleet.scheduler.manifests.stored_footage import Checkpoint, Fit, StoredFootage
+from zoofleet.v1 import vision_pb2
+from zoofleet.v1.video_ranges_pb2 import Footage, IndexHandover, SpanHandover
 
 _STALE_WARNING: Final = (
     "the table has footage after {!r} that this job does not cover, so its tracks and running totals do not "
@@ -49,308 +32,312 @@ _GROWN_WARNING: Final = (
     "{!r} has changed, and may now have frames before the time range that no job has analyzed; to add them, pass an "
     "earlier --since"
 )
+_SUPERSEDED_WARNING: Final = (
+    "{!r} has changed, but was counted with an earlier model or options, so its rows stay; to count it again with the "
+    "current ones, pass --since"
+)
 
 
 @dataclass(frozen=True, slots=True)
-class ArchiveFile:
-    """A video of a manifest.
+class _Piece:
+    """A part of a stored file, and the checkpoint that covers it."""
 
-    Attributes:
-        time: the time in its name, in seconds since the epoch.
-        is_marginal: whether its name is just outside the time range.
-    """
-
-    listed: RangeItem
-    name: str
-    source: str
-    version: str
-    time: float | None
-    is_marginal: bool = False
-
-    @classmethod
-    def of(cls, listed: RangeItem, options: vision_pb2.Recording) -> ArchiveFile:
-        """Make one of a listed item."""
-        item, _ = video_of(listed)
-        name = item.item_id
-        return cls(listed, name, item.source.name or name, item.source.version, named_time(name, options))
+    footage: Footage
+    video: Video
+    checkpoint: Checkpoint
 
     @property
-    def done_reason(self) -> FileKind:
-        """Why it is skipped if the table has it."""
-        return FileKind.DONE if covers_content(self.version) else FileKind.DONE_BY_NAME
+    def is_current(self) -> bool:
+        return self.checkpoint.fit is Fit.CURRENT
+
+    @property
+    def ends(self) -> bool:
+        """Whether the checkpoint has the state right after it."""
+        return self.footage.id == self.checkpoint.id
 
 
-@dataclass(frozen=True, slots=True)
-class Resumption:
-    """The places of consecutive files of a camera that must run, and the serialized `IndexHandover` before them."""
-
-    places: range
-    handover: bytes = b""
-
-
-@dataclass(slots=True, eq=False)
-class _Checkpoint:
-    """The checkpoints of all tasks after one file.
+@dataclass(slots=True)
+class _Entry:
+    """A listed file, or one that only the table has.
 
     Attributes:
-        footage: what they cover, serialized, which takes a fraction of the memory.
-        time: the stated time of the last file; infinite if it is unknown.
-        files: the data file that has the checkpoint of each task.
+        stored: its checkpoints, each with the file's index in it.
+        is_superseded: whether it is from before a change that was applied with `since`.
     """
 
-    footage: list[bytes]
-    manifest: str
-    time: float
-    files: dict[int, DataFile] = field(default_factory=dict)
-    is_incomplete: bool = False
+    video: Video
+    stored: list[tuple[Checkpoint, int]] = field(default_factory=list)
+    is_superseded: bool = False
+
+    @property
+    def fit(self) -> Fit | None:
+        """That of its best checkpoint; None if it was outside the time range of every job."""
+        fits = (
+            each.fit
+            for each, at in self.stored
+            if at == len(each.footage) - 1 or Footage.FromString(each.footage[at]).id
+        )
+        return max(fits, default=None)
+
+    def pieces(self) -> list[_Piece]:
+        """Return its parts in order. Of those with the same start, the best fit comes last."""
+        found = [_Piece(Footage.FromString(each.footage[at]), each.videos[at], each) for each, at in self.stored]
+        return sorted(found, key=lambda piece: (piece.footage.since_seconds, piece.checkpoint.fit))
 
 
-_Piece = tuple[bytes, _Checkpoint]
-"""Serialized footage, and the checkpoint that covers it."""
+class CameraHistory:
+    """Compares one camera's files with its stored footage, from the earliest on.
 
-_ParsedPieces = list[tuple[Footage, _Checkpoint]]
+    Args:
+        table: the job's table.
+        options: the job's recording.
+        camera: the camera's name.
+        files: its files, in order.
+        checkpoints: those around the files.
+        matcher: has learned from them.
+        warn: takes a warning.
 
-
-def find_resumptions(
-    storage: Storage,
-    spec: jobs_pb2.Job,
-    cameras: Mapping[str, Sequence[ArchiveFile]],
-    charge: Charge,
-    warn: Callable[[str], None],
-) -> dict[str, list[Resumption]]:
-    """Return where the cameras resume that the job's table knows, given their files in order. This blocks.
-
-    Raises:
-        FailedPreconditionError: the table has the same footage under another name.
-        ZoofleetError: the table cannot be read.
+    Attributes:
+        recounted: after `resumptions`, the files that run again because the model or an option has changed.
     """
-    folder = FolderFiles(storage, spec.output.uri)
-    if not has_table(folder.open, folder.list):
-        return {}
-    with read_snapshot(folder.open, folder.list, WITHIN_BUDGET) as snapshot:
-        if CHECKPOINT not in snapshot.schema.names:
-            return {}
-        table = _Table(snapshot, spec)
-        return {
-            camera: list(_Walk(spec, cameras[camera], checkpoints, warn).resumptions(table))
-            for camera, checkpoints in table.checkpoints(cameras, charge).items()
-        }
-
-
-class _Table:
-    """The checkpoints that a table has for the tasks of a job."""
-
-    def __init__(self, snapshot: Snapshot, spec: jobs_pb2.Job) -> None:
-        from zoofleet._outputs.delta.data_files import model_part
-
-        self._snapshot = snapshot
-        self._layout = spec.tasks[0].video.recording.layout
-        self._places = {
-            (model_part(model_name_of(task)), recording_digest(task)): place for place, task in enumerate(spec.tasks)
-        }
-
-    def checkpoints(self, cameras: Mapping[str, Sequence[ArchiveFile]], charge: Charge) -> dict[str, list[_Checkpoint]]:
-        """Return those that all tasks have, by camera. Memory does not grow with footage before the given files."""
-        starts = {camera: min(file.time or -math.inf for file in files) for camera, files in cameras.items()}
-        recent: dict[str, dict[str, _Checkpoint]] = defaultdict(dict)
-        old: dict[str, dict[str, _Checkpoint]] = defaultdict(dict)
-        for file in self._snapshot.files:
-            for place, stored, manifest in self._read(file):
-                last = stored.footage[-1]
-                if (camera := camera_of(last.video, self._layout)) not in cameras:
-                    continue
-                is_named = last.placement.is_named and last.placement.frame_count
-                time = last.placement.stated_time.seconds if is_named else math.inf
-                found = (old if time < starts[camera] else recent)[camera]
-                if last.id not in found:
-                    found[last.id] = _Checkpoint([each.SerializeToString() for each in stored.footage], manifest, time)
-                    if time >= starts[camera]:
-                        charge(_CHECKPOINT_BYTES + sum(map(len, found[last.id].footage)))
-                found[last.id].files[place] = file
-                found[last.id].is_incomplete |= stored.is_incomplete
-                if len(old[camera]) > _OLD_CHECKPOINTS:
-                    by_time = sorted(old[camera].items(), key=lambda each: each[1].time)
-                    old[camera] = dict(by_time[_OLD_CHECKPOINTS // 2 :])
-        return {
-            camera: [each for each in (old[camera] | recent[camera]).values() if len(each.files) == len(self._places)]
-            for camera in cameras
-        }
-
-    def handover(self, checkpoint: _Checkpoint) -> SpanHandover:
-        """Read the tracks and totals of a checkpoint."""
-        wanted = Footage.FromString(checkpoint.footage[-1]).id
-        states: dict[int, bytes] = {}
-        for file in set(checkpoint.files.values()):
-            states |= {place: stored.state for place, stored, _ in self._read(file) if stored.footage[-1].id == wanted}
-        return SpanHandover(states=[vision_pb2.RecordingState.FromString(states[place]) for place in sorted(states)])
-
-    def _read(self, file: DataFile) -> Iterator[tuple[int, RecordingCheckpoint, str]]:
-        for rows in self._snapshot.batches(file, (CHECKPOINT, KEY, MANIFEST)):
-            progress()
-            for row in rows.filter(rows[CHECKPOINT].is_valid()).to_pylist():
-                with suppress(DecodeError):  # then its file runs again
-                    stored = RecordingCheckpoint.FromString(row[CHECKPOINT])
-                    place = self._places.get(((row[KEY] or "")[ITEM_DIGITS:], stored.task_digest))
-                    if place is not None and stored.footage:
-                        yield place, stored, row[MANIFEST] or ""
-
-
-class _Walk:
-    """Compares one camera's files with its stored footage, from the earliest on."""
 
     def __init__(
         self,
-        spec: jobs_pb2.Job,
+        table: StoredFootage,
+        options: vision_pb2.Recording,
+        camera: str,
         files: Sequence[ArchiveFile],
-        checkpoints: Sequence[_Checkpoint],
+        checkpoints: Sequence[Checkpoint],
+        matcher: FootageMatcher,
         warn: Callable[[str], None],
     ) -> None:
-        self._warn = warn
-        self._options = spec.tasks[0].video.recording
-        self._files = files
-        self._spec = spec
-        self._listed = {file.source: file for file in files}
-        self._pieces: dict[str, list[_Piece]] = defaultdict(list)
-        self._names: dict[str, str] = {}
-        for checkpoint in self._own(checkpoints, uri_name(spec.manifest_uri)):
-            for data in checkpoint.footage:
-                footage = Footage.FromString(data)
-                self._pieces[footage.source].append((data, checkpoint))
-                self._names[footage.source] = footage.video
-        self._head: _Checkpoint | None = None
+        self.recounted: list[ArchiveFile] = []
+        self._table, self._options, self._camera, self._files = table, options, camera, files
+        self._matcher, self._warn = matcher, warn
+        self._entries = self._in_order(checkpoints)
+        self.has_current = any(each.fit is Fit.CURRENT for each in checkpoints)
+        self._head: _Piece | None = None
         self._first = 0
         """The latest checkpoint that holds, and the place of the first file that runs after it."""
         self._ids: set[str] = set()
         """The footage that the next one may continue. Any if empty, because old rows may have been deleted."""
 
-    def resumptions(self, table: _Table) -> Iterator[Resumption]:
-        """Yield what must run. Footage that only the table has cannot run again, so later files still continue it."""
-        place, changed = 0, None
-        for source in self._in_order():
-            progress()
-            if source in self._listed:
-                if changed is None and not self._advance_over(self._files[place], place):
-                    changed = place
-                place += 1
-                continue
-            pieces = self._footage_of(source)
-            if changed is not None and any(_ends(*piece) for piece in pieces):
-                if not all(file.is_marginal for file in self._files[changed:place]):
-                    self._warn(_STALE_WARNING.format(self._files[changed].name))
-                yield Resumption(range(self._first, place), self._handover(table))
-                changed = None
-            for piece in pieces:
-                self._accept(*piece, place)
-        if changed is not None:
-            yield Resumption(range(self._first, place), self._handover(table))
+    @property
+    def change_time(self) -> float | None:
+        """The time of the first file with the job's options that follows one with others."""
+        has_other = False
+        for entry in self._entries:
+            if entry.fit is Fit.CURRENT and has_other:
+                return entry.video.time
+            has_other |= entry.fit not in (None, Fit.CURRENT)
+        return None
 
-    def _handover(self, table: _Table) -> bytes:
-        if self._head is None:
-            if any(footage.previous_id for footage, _ in self._footage_of(self._files[0].source)[:1]):
-                self._warn(_RESTART_WARNING.format(self._files[0].name))
-            return b""
-        last = Footage.FromString(self._head.footage[-1])
-        handover = IndexHandover(placement=last.placement, last=last)
-        handover.start = table.handover(self._head).SerializeToString()
-        if last.source in self._listed:
-            handover.item.CopyFrom(video_of(self._listed[last.source].listed)[0])
-        return handover.SerializeToString()
+    def resumptions(self, change_time: float) -> list[Resumption]:
+        """Return what must run.
 
-    def _own(self, checkpoints: Sequence[_Checkpoint], manifest: str) -> Sequence[_Checkpoint]:
-        """Without camera names, a recording is what this manifest, or one with the same series of files, has stored."""
-        if CAMERA in self._options.layout:
-            return checkpoints
-        series, manifests = {series_of(file.source) for file in self._files if file.time is not None}, {manifest}
+        Args:
+            change_time: when the job's options began to apply to other cameras, in case this one had no footage since.
+
+        Raises:
+            FailedPreconditionError: the job would delete the counts of a line or zone, and has no `since`.
+        """
+        if not may_rewrite(self._options):
+            self._mark_superseded(change_time)
+        runs = list(self._runs())
+        states = self._table.states([head.checkpoint for _, head in runs if head is not None])
+        return [
+            Resumption(places, b"" if head is None else self._handover(head, states[head.checkpoint.id]))
+            for places, head in runs
+        ]
+
+    def _in_order(self, checkpoints: Sequence[Checkpoint]) -> list[_Entry]:
+        listed = list(map(_Entry, self._files))
+        others: dict[str, _Entry] = {}
         for checkpoint in checkpoints:
-            source = Footage.FromString(checkpoint.footage[-1]).source
-            if checkpoint.manifest not in manifests and (source in self._listed or series_of(source) in series):
-                manifests.add(checkpoint.manifest)
-        return [each for each in checkpoints if each.manifest in manifests]
-
-    def _in_order(self) -> list[str]:
-        """Return the sources of the files, and among them those that only the table has."""
-        listed = [file.source for file in self._files]
-        others = self._without_renamed(self._names.keys() - self._listed.keys())
+            for at, video in enumerate(checkpoint.videos):
+                if (place := self._matcher.place_of(video, checkpoint.manifest)) is not None:
+                    listed[place].stored.append((checkpoint, at))
+                elif video.time is not None or not self._options.layout:
+                    name = video.mark(self._options) if self._options.layout else video.source
+                    others.setdefault(name, _Entry(video)).stored.append((checkpoint, at))
         if not others:
             return listed
-        names = self._names | {file.source: file.name for file in self._files}
 
-        def order(source: str) -> Any:
-            return order_of(names[source], self._options.layout)
+        def order(entry: _Entry) -> Any:
+            return entry.video.time if self._options.layout else order_of(entry.video.name)
 
-        merged = sorted([*listed, *others], key=order)
+        merged = sorted([*listed, *others.values()], key=order)
         # A list in another order does not tell where the others belong.
-        return merged if [source for source in merged if source in self._listed] == listed else listed
+        return (
+            merged if [each.video for each in merged if isinstance(each.video, ArchiveFile)] == self._files else listed
+        )
 
-    def _without_renamed(self, others: Collection[str]) -> list[str]:
-        """Refuse a file that the table has under another name, unless the job prunes that."""
-        by_time = {file.time: file for file in self._files} if self._options.layout else {}
-        kept = []
-        for source in others:
-            if (file := by_time.get(named_time(self._names[source], self._options))) is None:
-                kept.append(source)
-            elif not self._prunes(source):
-                raise FailedPreconditionError(
-                    f"{file.source!r} has the same camera and time as {source!r} in the table, so it would be counted "
-                    "twice; restore its path, delete the other's rows, or use another table"
-                )
-        return kept
+    def _mark_superseded(self, change_time: float) -> None:
+        """Find the footage with other options that precedes footage with the job's."""
+        if not self.has_current:
+            for entry in self._entries:
+                entry.is_superseded = entry.fit is not None and (entry.video.time or math.inf) < change_time
+            return
+        foreign = {each.id for entry in self._entries for each, _ in entry.stored if each.fit is not Fit.CURRENT}
+        first = next((at for at, entry in enumerate(self._entries) if entry.fit is Fit.CURRENT), 0)
+        following = None
+        for at, entry in reversed(list(enumerate(self._entries))):
+            if entry.fit is Fit.CURRENT:
+                following = entry
+            elif entry.fit is not None and following is not None:
+                # Two commands with different models may take turns. Then a late file is new to the second one.
+                took_over = any(each.is_current and each.footage.previous_id in foreign for each in following.pieces())
+                entry.is_superseded = entry.fit is Fit.OTHER_OPTIONS or at < first or took_over
 
-    def _prunes(self, source: str) -> bool:
-        """Return whether the job removes the rows of a file that it does not list."""
-        output, manifest = self._spec.output, uri_name(self._spec.manifest_uri)
-        is_own = all(checkpoint.manifest == manifest for _, checkpoint in self._pieces[source])
-        return output.prune_all or (output.prune and is_own)
+    def _runs(self) -> Iterator[tuple[range, _Piece | None]]:
+        """Yield the places of consecutive files that must run, and the footage that they continue."""
+        place, changed = 0, None
+        for entry in self._entries:
+            progress()
+            file, pieces = entry.video, entry.pieces()
+            is_listed = isinstance(file, ArchiveFile)
+            if isinstance(file, ArchiveFile) and not self._must_stay(entry, pieces):
+                if changed is None and not self._advance_over(file, pieces, place):
+                    changed = place
+                if changed is not None:
+                    self._note_rerun(file, pieces)
+                place += 1
+                continue
+            if not is_listed and self._head is not None and self._head.is_current and entry.fit is Fit.OTHER_MODEL:
+                self._ids.update(piece.footage.id for piece in pieces if self._ids)  # another command's footage
+                continue
+            if changed is not None and any(piece.ends for piece in pieces):
+                if entry.fit is Fit.CURRENT and not all(each.is_marginal for each in self._files[changed:place]):
+                    self._warn(_STALE_WARNING.format(self._files[changed].name))
+                yield range(self._first, place), self._start()
+                changed = None
+            place += is_listed
+            for piece in sorted(pieces, key=lambda piece: piece.checkpoint.fit):
+                self._accept(piece, place)
+        if changed is not None:
+            yield range(self._first, place), self._start()
 
-    def _footage_of(self, source: str) -> _ParsedPieces:
-        pieces = [(Footage.FromString(data), checkpoint) for data, checkpoint in self._pieces.get(source, ())]
-        return sorted(pieces, key=lambda piece: piece[0].since_seconds)
-
-    def _advance_over(self, file: ArchiveFile, place: int) -> bool:
-        """Advance over the stored footage of a file that stays, and return whether none of the file must run."""
-        pieces = self._footage_of(file.source)
-        self._warn_if_grown(file, pieces)
-        before, inside = self._split_by_range(pieces)
-        for piece in before:
-            self._accept(*piece, place)
-        current = [each for each, checkpoint in pieces if each.version == file.version and not checkpoint.is_incomplete]
-        if not (self._covers(file, current) and self._is_continuous(inside, current)):
+    def _must_stay(self, entry: _Entry, pieces: Sequence[_Piece]) -> bool:
+        """Return whether a listed file's rows stay as if it had expired."""
+        file = entry.video
+        whole = [each for each in pieces if each.footage.placement.frame_count and each.footage.id]
+        if file.size == 0 and any(each.checkpoint.fit is not Fit.OTHER_MODEL for each in whole):
+            return True  # some recorders empty a file to delete it
+        if not entry.is_superseded or not (whole or any(each.video.version == file.version for each in pieces)):
             return False
-        self._accept_file(file, inside, place)
+        if file.size is not None and all(each.video.size not in (None, file.size) for each in pieces):
+            self._warn(_SUPERSEDED_WARNING.format(file.name))
         return True
 
-    def _warn_if_grown(self, file: ArchiveFile, pieces: _ParsedPieces) -> None:
-        for footage, _ in pieces:
-            if footage.id and footage.version != file.version and self._ended_before_range(footage, file):
+    def _note_rerun(self, file: ArchiveFile, pieces: Sequence[_Piece]) -> None:
+        _, inside = self._split_by_range(pieces)
+        unnamed = sorted({name for piece in inside for name in piece.checkpoint.unnamed})
+        if unnamed and not may_rewrite(self._options):
+            raise FailedPreconditionError(
+                f"the table has counts of the {unnamed[0]} in {file.name!r}, which this job would delete because it "
+                "does not name it; name all lines and zones in one command, write to another table, or pass --since "
+                "to replace the counts from that time on"
+            )
+        if unnamed:
+            self._warn(
+                f"the counts of the {unnamed[0]} in the time range are deleted, because this job does not name it"
+            )
+        fits = {piece.checkpoint.fit for piece in inside}
+        if Fit.CURRENT not in fits and (Fit.OTHER_OPTIONS in fits or (fits and not self.has_current)):
+            self.recounted.append(file)
+
+    def _start(self) -> _Piece | None:
+        """Return the footage that the first file to run continues."""
+        if (head := self._head) is None:
+            first = [piece for piece in self._entries[0].pieces() if piece.is_current][:1]
+            if not self._first and any(piece.footage.previous_id for piece in first):
+                self._warn(_RESTART_WARNING.format(self._files[0].name))
+            return None
+        if head.is_current:
+            return head
+        placement, start = head.footage.placement, self._options.start_time
+        origin = placement.start_time.seconds - placement.start_seconds
+        is_same_clock = (
+            abs(origin - start.seconds) <= 2 * TOLERANCE if start.ByteSize() else not placement.shift_seconds
+        )
+        return head if is_same_clock else None
+
+    def _handover(self, head: _Piece, states: Sequence[vision_pb2.RecordingState]) -> bytes:
+        last = head.footage
+        handover = IndexHandover(placement=last.placement, last=last)
+        handover.start = SpanHandover(states=states).SerializeToString()
+        placement = handover.placement
+        if head.video.time is not None and placement.is_named and placement.frame_count:
+            shift = round(head.video.time) - placement.stated_time.seconds  # the time zone may have changed
+            placement.stated_time.seconds += shift
+            placement.start_time.seconds += shift
+        if (place := self._matcher.place_of(head.video, head.checkpoint.manifest)) is not None:
+            handover.item.CopyFrom(video_of(self._files[place].listed)[0])
+            handover.last.source = self._files[place].source
+        return handover.SerializeToString()
+
+    def _advance_over(self, file: ArchiveFile, pieces: Sequence[_Piece], place: int) -> bool:
+        """Advance over the stored footage of a file that stays, and return whether none of the file must run."""
+        own = [piece for piece in pieces if piece.is_current]
+        if not any(piece.footage.id for piece in own) and any(piece.footage.id for piece in pieces):
+            own, pieces = [], [piece for piece in pieces if piece.footage.id]
+        self._warn_if_grown(file, own)
+        before, inside = self._split_by_range(own or pieces)
+        for piece in before:
+            if piece.is_current or piece.checkpoint.fit is Fit.OTHER_OPTIONS or not self.has_current:
+                self._accept(piece, place)
+        if not own:
+            if any(piece.footage.since_seconds < self._since_in(piece) - ROUNDING for piece in inside):
+                # Tracks from before the file would cross lines again on their way to the start of the range.
+                self._head, self._first = None, place
+            return False
+        has_others = any(piece.footage.id and not piece.is_current for piece in pieces)
+        current = [
+            each.footage for each in own if each.footage.version == file.version and not each.checkpoint.is_incomplete
+        ]
+        if not (self._covers(file, current, has_others=has_others) and self._is_continuous(inside, current)):
+            return False
+        self._accept_file(inside, own, place)
+        return True
+
+    def _since_in(self, piece: _Piece) -> float:
+        return limits_in(piece.footage.placement, self._options)[0]
+
+    def _warn_if_grown(self, file: ArchiveFile, pieces: Sequence[_Piece]) -> None:
+        for piece in pieces:
+            is_copy = piece.video.source != file.source and piece.video.resembles(file)
+            has_changed = piece.footage.id and piece.footage.version != file.version and not is_copy
+            if has_changed and self._ended_before_range(piece.footage, file):
                 self._warn(_GROWN_WARNING.format(file.name))
 
-    def _split_by_range(self, pieces: _ParsedPieces) -> tuple[_ParsedPieces, _ParsedPieces]:
+    def _split_by_range(self, pieces: Sequence[_Piece]) -> tuple[list[_Piece], list[_Piece]]:
         """Return the footage before the job's time range, and that inside it. An unreadable file counts as inside."""
         before, inside = [], []
-        for footage, checkpoint in pieces:
+        for piece in pieces:
+            footage = piece.footage
             since, until = limits_in(footage.placement, self._options)
             is_readable = bool(footage.placement.frame_count)
             if is_readable and min(footage.until_seconds, footage.placement.duration_seconds) <= since + ROUNDING:
-                before.append((footage, checkpoint))
+                before.append(piece)
             elif footage.id and (not is_readable or footage.since_seconds < until - ROUNDING):
-                inside.append((footage, checkpoint))
+                inside.append(piece)
         return before, inside
 
-    def _is_continuous(self, pieces: _ParsedPieces, current: Sequence[Footage]) -> bool:
+    def _is_continuous(self, pieces: Sequence[_Piece], current: Sequence[Footage]) -> bool:
         """Return whether each piece is current and continues the one before it, starting at the accepted footage."""
         ids = self._ids
-        for footage, _ in pieces:
+        for footage in (piece.footage for piece in pieces):
             if footage not in current or (ids and footage.previous_id not in ids):
                 return False
             ids = {footage.id}
         return True
 
-    def _accept_file(self, file: ArchiveFile, pieces: _ParsedPieces, place: int) -> None:
+    def _accept_file(self, inside: Sequence[_Piece], pieces: Sequence[_Piece], place: int) -> None:
         """Accept a finished file's footage in the time range. The next file must continue the last piece."""
-        for footage, checkpoint in pieces:
-            self._accept(footage, checkpoint, place)
-            self._ids = {footage.id}
-        if self._head is not None and Footage.FromString(self._head.footage[-1]).source == file.source:
+        for piece in inside:
+            self._accept(piece, place)
+            self._ids = {piece.footage.id}
+        if any(piece is self._head for piece in pieces):
             self._first = place + 1
 
     def _ended_before_range(self, footage: Footage, file: ArchiveFile) -> bool:
@@ -360,7 +347,7 @@ class _Walk:
         since, _ = limits_in(footage.placement, self._options)
         return footage.until_seconds == math.inf and footage.placement.duration_seconds < since - ROUNDING
 
-    def _covers(self, file: ArchiveFile, footage: Sequence[Footage]) -> bool:
+    def _covers(self, file: ArchiveFile, footage: Sequence[Footage], *, has_others: bool) -> bool:
         if not footage:
             return False
         placement = footage[-1].placement
@@ -368,18 +355,20 @@ class _Walk:
             return file.is_marginal or any(each.id for each in footage)
         since, until = limits_in(placement, self._options)
         reached = max(since, 0.0)
+        # A change that was applied from within the file has left the rows before it, but not their checkpoint.
+        first = next((each for each in footage if each.id), Footage())
+        is_cut = first.since_seconds > ROUNDING and not may_rewrite(self._options)
+        if is_cut and (has_others or self._table.has_frames_before(self._camera, first, file.name)):
+            reached = first.since_seconds
         for each in footage:
             if each.since_seconds <= reached + ROUNDING:
                 reached = max(reached, each.until_seconds)
         return reached >= min(until, placement.duration_seconds) - ROUNDING
 
-    def _accept(self, footage: Footage, checkpoint: _Checkpoint, next_place: int) -> None:
-        if footage.id:
-            self._ids.add(footage.id)
-        if _ends(footage, checkpoint):
-            self._head, self._first = checkpoint, next_place
-
-
-def _ends(footage: Footage, checkpoint: _Checkpoint) -> bool:
-    """Return whether a checkpoint has the state right after some of its footage."""
-    return footage.id == Footage.FromString(checkpoint.footage[-1]).id
+    def _accept(self, piece: _Piece, next_place: int) -> None:
+        if not piece.is_current:
+            self._ids.clear()  # footage with the job's options may have started anew after it
+        elif piece.footage.id:
+            self._ids.add(piece.footage.id)
+        if piece.ends:
+            self._head, self._first = piece, next_place

@@ -9,7 +9,10 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from zoofleet._inputs.videos import video_name
+from zoofleet._outputs.updates.footage import Video
 from zoofleet._outputs.updates.identity import ITEM_DIGITS, covers_content, hashed, item_keys
+from zoofleet._values.video_names import camera_of
 from zoofleet.scheduler.outputs.folder import TABLE_FILES
 from zoofleet.v1 import vision_pb2
 
@@ -20,6 +23,11 @@ UNREADABLE_MARK: Final = "\0"
 def inventory_name(job_id: str) -> str:
     """Return the file in a table's folder that holds the inventory of an upload until its job has pruned."""
     return f"{TABLE_FILES}/{job_id}.items"
+
+
+def footage_mark(camera: str, video: Video, options: vision_pb2.Recording) -> str:
+    """Return the name of a recording's file in an inventory, which does not change when the file moves."""
+    return f"\1{camera}\1{video.mark(options) or video.source}"
 
 
 class HashSet:
@@ -47,13 +55,15 @@ class Inventory:
 
     Args:
         data: what another inventory's `data` was.
+        recording: that of the job, if its files are footage.
 
     Attributes:
         data: the hashes, one after the other.
         count: the number of items added.
     """
 
-    def __init__(self, data: bytes = b"") -> None:
+    def __init__(self, data: bytes = b"", recording: vision_pb2.Recording | None = None) -> None:
+        self._recording = recording
         self.data = bytearray(data)
         self.count = 0
         self._lock = threading.Lock()  # a manifest's reading thread adds items too
@@ -68,11 +78,15 @@ class Inventory:
         for item_id, name, version in zip(ids, names, versions, strict=True) if "file:" in "".join(names) else ():
             if name.startswith("file:") and not covers_content(version):
                 texts.add(UNREADABLE_MARK + item_id)
+        if (options := self._recording) is not None:
+            for item_id, name in zip(map(video_name, ids), names, strict=True):
+                video = Video.stored(item_id, name, "", None, options)
+                texts.add(footage_mark(camera_of(item_id, options.layout), video, options))
         self._extend("".join(map(hashed, texts)), len(ids))
 
     def add_file(self, uri: str, name: str) -> None:
         """Add a file of a folder by its URI and the name of its source."""
-        if uri == name:
+        if uri == name and self._recording is None:
             self._extend(hashed(name), 1)
         else:
             self.add_run([uri], [name], [""])

@@ -14,6 +14,7 @@ from zoofleet._media.discovery import FileKind
 from zoofleet._outputs.base import Layout
 from zoofleet._outputs.delta.log import DataFile, require_deltalake
 from zoofleet._outputs.updates.done_items import done_count
+from zoofleet._outputs.updates.footage import is_recording
 from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet.errors import DataLossError, NotFoundError, UnavailableError, ZoofleetError
@@ -118,7 +119,8 @@ class TableSink(Sink):
             if not job.spec.manifest_uri:
                 read = partial(self._folder.read, inventory_name(job.job_id))
                 return Inventory(await read_within_budget(self._config, job.spec.tenant, read)), ""
-            inventory = Inventory()
+            options = job.spec.tasks[0].video.recording
+            inventory = Inventory(recording=options if is_recording(options) else None)
             async with aclosing(named_items(job, self._config, collector=inventory)) as items:
                 async for item_id, source in items:
                     inventory.add(item_id, source)

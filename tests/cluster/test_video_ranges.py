@@ -3,12 +3,15 @@
 import csv
 import os
 import random
+import shutil
 import subprocess
 import time
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from itertools import pairwise
+from pathlib import Path
 
+import duckdb
 import numpy as np
 import pytest
 from deltalake import DeltaTable
@@ -17,7 +20,7 @@ from tests.support.footage import LAYOUT, RATE, record, time_of
 from tests.support.forked import PYTHON
 from tests.support.marks import reads_incomplete
 from tests.support.ports import free_port
-from tests.support.range_cluster import CLASSIFIER, CRASHES, DETECTOR, RangeCluster
+from tests.support.range_cluster import CLASSIFIER, CRASHES, DETECTOR, OTHER_DETECTOR, RangeCluster
 from tests.support.relay import Relay
 from tests.support.waiting import block_until
 
@@ -35,6 +38,7 @@ from zoofleet import (
     Videos,
     VideoTask,
     Zone,
+    read_counts,
     read_output,
 )
 from zoofleet._local.redis_server import RedisServer
@@ -73,7 +77,8 @@ class Site:
         self.fleet, self.client, self.folder, self.archive = fleet, client, folder, folder / "archive"
 
     def submit(self, out="table", tasks=(COUNT,), *, source=None, form=OutputFormat.DELTA, layout=LAYOUT, **options):
-        output = Output((self.folder / out).as_uri(), form, prune=options.pop("prune", False))
+        pruning = {name: options.pop(name, False) for name in ("prune", "prune_all")}
+        output = Output((self.folder / out).as_uri(), form, **pruning)
         tasks = [replace(task, recording=Recording(layout=layout, **options)) for task in tasks]
         source = source or Manifest(f"{self.archive.as_uri()}/")
         return self.client.create_job(source, tasks, output=output)
@@ -96,6 +101,21 @@ class Site:
     def counted(self, out="table", camera=None):
         rows = [row for row in self.rows(out) if row["model"] == DETECTOR and camera in (None, row.get("camera"))]
         return [[row[key] for key in COUNTED] for row in rows]
+
+    def events(self, out="table", name=None):
+        """Return the stored events of all models, each with its camera and time."""
+        rows = read_output(self.folder / out).to_pylist()
+        found = [(row, event) for row in rows for event in row["events"] or () if name in (None, event["name"])]
+        return sorted((row.get("camera"), row["time"], event["name"], event["type"]) for row, event in found)
+
+    def move(self, name, *, copies=False):
+        """Move the archive. A copy gets new modification times."""
+        old, self.archive = self.archive, self.folder / name
+        if copies:
+            shutil.copytree(old, self.archive, copy_function=shutil.copyfile)
+            shutil.rmtree(old)
+        else:
+            old.rename(self.archive)
 
     def uncut(self, frames, seed=0, task=COUNT):
         """Return what `counted` should, from one uploaded file, which does not run as ranges."""
@@ -153,6 +173,247 @@ def test_nights_with_late_and_half_written_files_and_kills_equal_one_run(site, s
         assert site.counted(camera=camera) == site.uncut(range(length), number, task)
     assert crossings(site.counted(camera="door")) >= 17
     assert not list(site.folder.glob("table/_zoofleet/staged-*"))
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+@reads_incomplete
+def test_nights_with_expiry_moves_pruning_and_changes_keep_each_crossing_once(site, seed):
+    chance, cameras = random.Random(seed), ("door", "yard")
+    changes = ["move", "copy", "prune", "option", "add line", "other line", "model"]
+    changes = [None, *chance.sample(changes, len(changes)), None]
+    task, length, listed, late, expired = COUNT, 0, {}, [], {}
+    victim = chance.randrange(len(changes))
+
+    def stored(keys):
+        rows = [row for row in site.rows() if (row["camera"], row["time"]) in keys]
+        return {(row["camera"], row["time"], row["model"]): (row["events"], row["lines"]) for row in rows}
+
+    for night, change in enumerate(changes):
+        since, pruning = time_of(length), {}
+        if change in ("move", "copy"):
+            site.move(f"disk-{night}", copies=change == "copy")
+        arriving, late = late, []
+        for _ in range(2):
+            # The first square crosses the line at frames 12.5, 37.5 and so on. Half of the files end near one.
+            end = length // 25 * 25 + 25 + chance.choice([10, 15, 20, 25])
+            for camera in cameras:
+                is_late = 0 < night < len(changes) - 1 and changes[night + 1] in (None, "move", "copy", "prune")
+                (late if is_late and chance.random() < 0.3 else arriving).append((camera, range(length, end)))
+            length = end
+        for camera, frames in arriving:
+            listed[camera, frames] = record(site.archive, camera, frames, cameras.index(camera)).relative_to(
+                site.archive
+            )
+        if change == "prune":
+            pruning = {"prune": True, "prune_all": chance.random() < 0.5, "until": time_of(length)}
+        elif change == "other line":
+            job = site.run(tasks=[replace(task, lines=[Line.parse("exit=0.7,1,0.7,0")])])
+            assert "line 'mid'" in str(job.error) and not site.analyzed
+        task = changed(task, change)
+        limits = {"since": since} if change in ("option", "add line", "model") and chance.random() < 0.5 else {}
+        job = site.submit(tasks=[task], **limits, **pruning)
+        if night == victim:
+            site.fleet.processes[chance.choice(["a", "scheduler-1"])].kill()
+        job = site.wait(job)
+        assert (job.state, job.error_count, job.output.error) == (JobState.SUCCEEDED, 0, None), job.error
+        assert stored({key[:2] for key in expired}) == expired
+        assert not site.run(tasks=[task]).warnings and not site.analyzed
+        newest = {
+            camera: max((each for each in listed if each[0] == camera), key=lambda each: each[1].start)
+            for camera in cameras
+        }
+        for camera, frames in list(listed):
+            awaits = any(camera == other and each.start < frames.start for other, each in late)
+            if not awaits and (camera, frames) != newest[camera] and chance.random() < 0.4:
+                (site.archive / listed.pop((camera, frames))).unlink()
+                expired |= stored({(camera, time_of(index)) for index in frames})
+
+    for number, camera in enumerate(cameras):
+        record(site.folder / "whole", camera, range(length), number)
+    site.run("once", source=Manifest(f"{site.folder.as_uri()}/whole/"))
+    rows = site.rows()
+    assert len({(row["camera"], row["time"], row["model"]) for row in rows}) == len(rows) and expired
+    assert {each for each in site.events() if each[2] != "till"} == set(site.events("once"))
+    assert reported(site.folder / "table") == reported(site.folder / "once")
+
+
+def changed(task, change):
+    if change == "add line":
+        return replace(task, lines=[*task.lines, Line.parse("till=0.3,1,0.3,0")])
+    options = {"option": {"score_threshold": 0.4}, "model": {"model": OTHER_DETECTOR}}.get(change, {})
+    return replace(task, task=replace(task.task, **options))
+
+
+def reported(table):
+    """Return the crossings of the line `mid` that a report shows."""
+    periods = read_counts(table, per="day").periods
+    counts = [each for period in periods for line in period.regions if line.name == "mid" for each in line.categories]
+    return sum(each.in_count + each.out_count for each in counts)
+
+
+def at_borders(site, count, camera="door", start=0):
+    """Write files between which the first square crosses the line."""
+    return [record(site.archive, camera, range(25 * n - 10, 25 * n + 15)) for n in range(start + 1, start + count + 1)]
+
+
+def test_moved_sorted_and_remuxed_files_are_the_same_footage(site):
+    paths = at_borders(site, 4)
+    site.run()
+    before = site.events()
+    paths[0].unlink()
+    site.move("disk2")
+    assert site.run().skipped == {"done": 3}
+    job = site.run(prune=True, prune_all=True)
+    assert "--since" in job.output.prune_warning and not site.analyzed
+    layout = "{camera}/%Y%m%d_%H%M%S"
+    (site.archive / "door").mkdir()
+    for number, path in enumerate(sorted(site.archive.glob("2027*/*/door/*")), 2):
+        moved = path.rename(site.archive / f"door/{time_of(25 * number - 10):%Y%m%d_%H%M%S}.mp4")
+    assert not site.run(layout=layout).warnings and not site.analyzed
+    moved.unlink()
+    footage.write(moved.with_suffix(".mkv"), range(90, 115))
+    assert not site.run(layout=layout).warnings and len(site.analyzed) == 25
+    assert (site.events(), len(site.rows())) == (before, 100)
+    job = site.run(layout=layout, prune=True, prune_all=True, since=time_of(0))
+    assert (job.output.pruned_count, [row["time"] for row in site.rows()].count(time_of(40))) == (25, 1)
+
+
+@pytest.mark.parametrize("layout", ["", "%Y%m%d-%H%M%S"])
+def test_a_moved_recording_without_a_camera_name_is_recognized(site, layout):
+    def write(frames):
+        return footage.write(site.archive / f"{time_of(frames[0]):%Y%m%d-%H%M%S}.mp4", frames)
+
+    first, *_ = map(write, (range(40), range(40, 90), range(90, 100)))
+    site.run(layout=layout)
+    first.unlink()
+    site.move("disk2")
+    write(range(90, 140))
+    site.run(layout=layout)
+    assert len(site.analyzed) == 50
+    assert sorted(site.counted()) == site.uncut(range(140))
+    site.run("other", layout=layout)
+    shutil.copytree(site.archive, site.folder / "copy")  # which may be another camera's
+    job = site.run("other", layout=layout, source=Manifest(f"{site.folder.as_uri()}/copy/"))
+    assert "the same footage" in job.warnings[0] and len(site.rows("other")) == 200
+
+
+def test_a_renamed_camera_gets_a_warning(site):
+    paths = at_borders(site, 3)
+    site.run()
+    in_files(site, "yard", 1, 1)
+    assert not site.run().warnings
+    for folder in {path.parent for path in paths}:
+        folder.rename(folder.with_name("front"))
+    (warning,) = site.run().warnings
+    assert "the same footage" in warning and "/door/" in warning
+
+
+def test_a_recount_between_expired_files_keeps_their_borders(site):
+    paths = at_borders(site, 6)
+    site.run()
+    before = site.events()
+    for path in paths[::2]:
+        path.unlink()
+    task = replace(COUNT, task=Detect(DETECTOR, score_threshold=0.4))
+    (warning,) = site.run(tasks=[task]).warnings
+    assert "counts 3 of the table's files again" in warning and len(site.analyzed) == 75
+    assert site.events() == before
+    assert not site.run(tasks=[task]).warnings and not site.analyzed
+
+
+@pytest.mark.parametrize("since", [65, 75])
+def test_a_change_with_since_never_reaches_further_back(site, since):
+    at_borders(site, 3)
+    at_borders(site, 1, "offline")
+    site.run()
+    before = [each for each in site.events() if each[1] < time_of(since)]
+    task = replace(COUNT, lines=[Line.parse("mid=0.5,0.01,0.5,0")], zones=[])
+    assert "zone 'left'" in site.run(tasks=[task], since=time_of(since)).warnings[1]
+    at_borders(site, 1, start=3)
+    assert not site.run(tasks=[task]).warnings and len(site.analyzed) == 25
+    site.move("disk2", copies=True)
+    if since == 65:  # a file that a change has divided can only run again as a whole
+        site.run(tasks=[task])
+    assert site.events() == before
+
+
+@reads_incomplete
+def test_a_command_never_deletes_the_counts_of_a_line_that_it_does_not_name(site):
+    paths = at_borders(site, 2)
+    site.run()
+    before, till = site.events(), replace(COUNT, lines=[Line.parse("till=0.4,1,0.4,0")])
+    assert "line 'mid'" in str(site.run(tasks=[till]).error) and not site.analyzed
+    assert "line 'mid'" in str(site.run(tasks=[till], source=Videos(paths)).output.error)
+    job = site.client.create_job(
+        Videos(paths),
+        [VideoTask(Detect(DETECTOR))],
+        output=Output((site.folder / "table").as_uri(), OutputFormat.DELTA),
+    )
+    assert "line 'mid'" in str(site.wait(job).output.error)
+    assert site.events() == before
+
+
+def test_two_commands_with_different_models_both_count_a_late_file(site):
+    commands = [[COUNT], [replace(COUNT, task=Detect(OTHER_DETECTOR))]]
+    paths = at_borders(site, 3)
+    late = paths[1].rename(site.folder / "late")
+    for tasks in commands:
+        site.run(tasks=tasks)
+    late.rename(paths[1])
+    for tasks in commands:
+        assert not site.run(tasks=tasks).warnings and len(site.analyzed) == 50
+
+
+def test_counts_outlive_files_that_are_emptied_or_overwritten(site):
+    paths = at_borders(site, 3)
+    site.run()
+    before = site.events()
+    paths[0].write_bytes(b"")
+    paths[2].write_bytes(b"not a video")
+    assert site.run().error_count == 1
+    assert site.events() == before
+
+
+def test_a_corrected_time_zone_replaces_the_rows_of_the_listed_files(site):
+    paths = at_borders(site, 3)
+    site.run()
+    count = len(site.events())
+    paths[0].unlink()
+    site.run(time_zone="Asia/Tokyo")
+    assert (len(site.events()), len(site.rows())) == (count, 75)
+
+
+@pytest.mark.parametrize("layout", ["", "%Y%m%d-%H%M%S"])
+def test_an_empty_file_long_before_the_time_range_is_no_error(site, layout):
+    footage.write(site.archive / f"{time_of(50):%Y%m%d-%H%M%S}.mp4", range(50, 75))
+    (site.archive / f"{time_of(-30 * 86400 * RATE):%Y%m%d-%H%M%S}.mp4").touch()
+    job = site.run(layout=layout, since=time_of(0))
+    assert (job.state, job.error_count, len(site.rows())) == (JobState.SUCCEEDED, 0, 25)
+
+
+def test_a_night_opens_no_data_file_of_other_days_or_cameras(site):
+    day = 86400 * RATE
+    for number in range(5):
+        paths = [record(site.archive, each, range(number * day, number * day + 25)) for each in ("door", "yard")]
+    site.run()
+    table = site.folder / "table"
+    with duckdb.connect() as database:
+        files = DeltaTable(table).file_uris()
+        query = (
+            "SELECT filename, camera, min(time)::date FROM read_parquet(?, filename=true) GROUP BY 1, 2 ORDER BY 2, 3"
+        )
+        days = database.execute(query, [files]).fetchall()
+    assert len(days) == len(files) == 10
+    for path in {*site.archive.glob("*/*/*/*")} - {paths[0]}:
+        path.unlink()
+    needed = [name for name, camera, _ in days if camera == "door"][-2:]  # the listed file, and the one before it
+    hidden = [Path(name).rename(f"{name}.hidden") for name in files if name not in needed]
+    record(site.archive, "door", range(4 * day + 25, 4 * day + 50))
+    job = site.run()
+    assert (job.state, job.output.error, len(site.analyzed)) == (JobState.SUCCEEDED, None, 25)
+    for path in hidden:
+        path.rename(path.with_suffix(""))
+    assert len(site.rows()) == 275 and not site.rows()[125]["gap_seconds"]
 
 
 def test_a_night_opens_only_new_files_after_deletions_and_compaction(site):
@@ -285,14 +546,11 @@ def test_recordings_without_camera_names_stay_apart_in_one_table(site):
 
 @reads_incomplete
 def test_names_that_cannot_be_one_recording_are_refused(site):
-    path, _ = in_files(site, "door", 2)
+    in_files(site, "door", 2)
     assert "--layout" in str(site.run(layout="").error) and not site.analyzed
     in_files(site, "yard", 1)
     assert "different cameras" in str(site.run(layout="").error) and not site.analyzed
     assert "same time" in str(site.run(layout=LAYOUT.replace("{camera}", "*")).error) and not site.analyzed
-    site.run()
-    path.rename(path.with_suffix(".mov"))
-    assert "counted twice" in str(site.run().error) and not site.analyzed
     for number, names in enumerate((["a/{}03", "b/{}00"], ["{}00_front", "{}00_rear"])):
         for name in names:
             footage.write(site.folder / f"{number}/{name.format('20270301_0800')}.mp4", range(2))

@@ -48,7 +48,7 @@ def clustered(batches: Iterable[Any], *, by_time: bool) -> Iterator[DataFileWrit
     periods: dict[str, int] = {}
     for batch in filter(len, batches):
         for group, rows in _grouped(batch, periods) if by_time else [(_UNTIMED, batch)]:
-            files[group] = files.pop(group, None) or DataFileWriter(rows.schema)
+            files[group] = files.pop(group) if group in files else DataFileWriter(rows.schema)
             files[group].add(rows)
         while sum(file.waiting_bytes for file in files.values()) >= _WAITING_BYTES:
             group = max(files, key=lambda each: files[each].waiting_bytes)

@@ -17,9 +17,10 @@ from zoofleet._inputs.reading.guard import WITHIN_BUDGET
 from zoofleet._outputs.base import Layout
 from zoofleet._outputs.delta.data_files import KEY_COLUMNS, key_of, model_part, table_batches
 from zoofleet._outputs.delta.job_markers import END
-from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST, DataFile, Snapshot
+from zoofleet._outputs.delta.log import CHECKPOINT, JOB, KEY, MANIFEST, DataFile, Snapshot
 from zoofleet._outputs.delta.statistics import has_time
 from zoofleet._outputs.parts import in_parallel, with_files
+from zoofleet._outputs.updates.footage import may_rewrite
 from zoofleet._outputs.updates.identity import ENTRY_KEYS, Entry, model_name_of
 from zoofleet._outputs.updates.precedence import conclusive_rows, keeps_stored, kept_notice
 from zoofleet._storage.storage import Storage
@@ -47,6 +48,7 @@ from zoofleet.scheduler.outputs.delta.rows import (
 )
 from zoofleet.scheduler.outputs.delta.same_inputs import moved_input_warnings, unchanged_successes
 from zoofleet.scheduler.outputs.delta.staged_videos import StagedVideos
+from zoofleet.scheduler.outputs.delta.stored_videos import check_regions
 from zoofleet.scheduler.outputs.delta.table import Change, Table, selected
 from zoofleet.scheduler.outputs.delta.time_range import TimeRange
 from zoofleet.scheduler.outputs.folder import Folder
@@ -80,6 +82,8 @@ class JobTable:
         self._layout = Layout.of_job(job.spec)
         self._manifest = uri_name(job.spec.manifest_uri)
         self._succeeded = job.state == jobs_pb2.Job.STATE_SUCCEEDED
+        self._nearby: list[DataFile] | None = None
+        """For a recording, the table's files with footage from the same time as the job's."""
         self._index = OverlapIndex(folder, job.job_id)
         self.table = Table(folder, self._layout, self._report)
 
@@ -89,7 +93,9 @@ class JobTable:
             with self.table.snapshot() as snapshot:
                 if (pruned := ended_jobs(snapshot).get(job_name(self._job.job_id))) is not None:
                     return Ending(pruned)
-        self.table.check()
+                self.table.changed_columns(snapshot)
+        else:
+            self.table.check()
         return None
 
     def write_part(
@@ -145,7 +151,8 @@ class JobTable:
         """Commit what is left of a job that has finished."""
         if self._job.spec.output.amends or not (parts or self._succeeded):
             return Ending()
-        self.table.ensure()
+        if not parts:
+            self.table.ensure()
         if self.table.is_timed:
             self._commit(f"zoofleet/{job_name(self._job.job_id)}/statistics", self.table.add_statistics)
         waiting = _uncommitted(parts)
@@ -154,7 +161,7 @@ class JobTable:
         def plan(snapshot: Snapshot, change: Change) -> None:
             own = [file for file in (*snapshot.files, *waiting) if self._job.job_id in file.name]
             self.table.folder.require_sizes({file.name: file.size for file in own})
-            self._merge(snapshot, change, waiting, pruner, is_last=True)
+            self._merge(snapshot, change, waiting, pruner, inputs)
             change.is_forced = bool(parts)  # marks the output as complete
 
         change = self._commit(self._name(waiting) + END, plan)
@@ -163,10 +170,11 @@ class JobTable:
         collect_attachments(self.table)
         kept = change.kept_rows + sum(part.get("kept", 0) for part in parts)
         notes = [kept_notice(kept, job_name(self._job.job_id))] if kept else []
-        if parts:
+        # A layout identifies footage wherever it is.
+        if parts and not self._job.spec.tasks[0].video.recording.layout:
             # The output is complete, even if another writer has meanwhile removed a file or cleared a row's names.
             with suppress(ZoofleetError, TypeError), self.table.snapshot() as snapshot:
-                notes += moved_input_warnings(snapshot, self._job)
+                notes += moved_input_warnings(snapshot, self._job, change.added, self._nearby)
         if pruner is not None:
             pruner.remember()
             if pruner.others:
@@ -213,24 +221,26 @@ class JobTable:
         change: Change,
         staged: Sequence[DataFile],
         pruner: Pruner | None = None,
-        *,
-        is_last: bool = False,
+        inputs: Storage | None = None,
     ) -> None:
-        """Plan a commit that adds data files, and removes the rows that they replace and those that are gone."""
+        """Plan a commit that adds data files, and removes the rows that they replace and those that are gone.
+
+        Only the last commit has `inputs`, the files that the job may read.
+        """
+        is_last = inputs is not None
         present = {file.name for file in snapshot.files}
         staged = [file for file in staged if file.name not in present]
-        added, emptied = (
-            self._whole_videos(snapshot, change, staged) if self._layout.of_frames else (staged, HashSet([]))
-        )
-        by_file = {file: self._index.compute(snapshot, file, is_own=True) for file in added}
-        fingerprints = FingerprintSet(by_file[file] for file in added)
-        if not self._layout.of_frames and (fingerprints.has_repeats or not all(map(len, by_file.values()))):
-            added = self._distinct(snapshot, change, added)
         newer = self._newer(snapshot)
         gone = pruner.gone(snapshot, newer) if pruner else HashSet([])
-        stored = snapshot.files if len(gone) or len(emptied) else self._index.overlapping(snapshot, fingerprints)
-        if not is_last:
-            self._index.save(by_file)
+        added, emptied, stored = list(staged), HashSet([]), None
+        if self._layout.of_frames:
+            added, emptied, stored = self._whole_videos(snapshot, change, staged, inputs)
+        if stored is None:
+            added, stored = self._by_fingerprints(
+                snapshot, change, added, is_last=is_last, takes_all=bool(len(gone) or len(emptied))
+            )
+        elif pruner is not None and len(gone):
+            stored = list(dict.fromkeys((*stored, *pruner.files_in_range(snapshot))))
         added, new = self._admitted(snapshot, change, stored, added, newer)
         reruns_errors = is_last and self._succeeded and bool(self._manifest or pruner)
         recording = self._job.spec.tasks[0].video.recording
@@ -246,6 +256,19 @@ class JobTable:
         )
         self._replace(snapshot, change, stored, partial(removal.select, change), new, lambda: added)
 
+    def _by_fingerprints(
+        self, snapshot: Snapshot, change: Change, added: list[DataFile], *, is_last: bool, takes_all: bool
+    ) -> tuple[list[DataFile], list[DataFile]]:
+        """Return the files to add, and the table's files that may have rows to replace, which `takes_all` of them."""
+        by_file = {file: self._index.compute(snapshot, file, is_own=True) for file in added}
+        fingerprints = FingerprintSet(by_file[file] for file in added)
+        if not self._layout.of_frames and (fingerprints.has_repeats or not all(map(len, by_file.values()))):
+            added = self._distinct(snapshot, change, added)
+        stored = snapshot.files if takes_all else self._index.overlapping(snapshot, fingerprints)
+        if not is_last:
+            self._index.save(by_file)
+        return added, stored
+
     def _replace(
         self,
         snapshot: Snapshot,
@@ -258,7 +281,11 @@ class JobTable:
         """Remove the `stored` rows that `select` chooses, then add `files` with those rows' values of other columns."""
         with WITHIN_BUDGET.memory("the other columns of the replaced rows") as charge:
             carried = Carried(self.table, snapshot, new, charge)
-            self.table.remove_rows(snapshot, stored, select, change, carried.look)
+            looks = [] if carried.look is None else [carried.look]
+            is_record = {CHECKPOINT, "gap_seconds"} <= snapshot.stored.keys() and self._layout.of_frames
+            if is_record and not may_rewrite(self._job.spec.tasks[0].video.recording):
+                looks.append(partial(check_regions, self._job.spec))
+            self.table.remove_rows(snapshot, stored, select, change, looks)
             change.added += carried.into(files(), change)
 
     def _new_rows(self, snapshot: Snapshot, files: Sequence[DataFile]) -> NewRows:
@@ -317,20 +344,26 @@ class JobTable:
         return files
 
     def _whole_videos(
-        self, snapshot: Snapshot, change: Change, staged: Sequence[DataFile]
-    ) -> tuple[list[DataFile], HashSet]:
+        self, snapshot: Snapshot, change: Change, staged: Sequence[DataFile], inputs: Storage | None
+    ) -> tuple[list[DataFile], HashSet, list[DataFile] | None]:
         """Return the files with the videos' final keys, and the keys of the videos that now have no rows.
 
         Such a video is staged as one row without a frame. A job that ended early keeps only its complete videos.
+        For recordings, also return the table's files that may have rows to replace.
         """
-        videos = StagedVideos(snapshot, staged)
+        videos = StagedVideos(snapshot, staged, self._job.spec)
+        is_timed, stored = self.table.is_timed and has_time(snapshot.schema), None
+        if is_timed:
+            # The sources of uploads are on another machine, where they may still be.
+            found = videos.match(inputs.can_open if inputs is not None and self._manifest else lambda _: True)
+            stored, self._nearby = found.files, found.nearby
+            change.kept_rows += len(videos.kept)
         final_keys = videos.final_keys(only_complete=not self._succeeded)
 
         def keys_of(rows: Any) -> Iterator[str | None]:
             return map(final_keys.get, pc.if_else(rows["frame"].is_valid(), rows[KEY], None).to_pylist())
 
         unchanged = {key for key, final in final_keys.items() if key == final} - videos.rowless
-        is_timed = self.table.is_timed and has_time(snapshot.schema)
         staged = in_order(map(snapshot.measured, staged)) if is_timed else staged
         stays = {
             file: keys <= unchanged and (file.size >= LARGE_BYTES if is_timed else file.rows >= _SMALL_ROWS)
@@ -338,7 +371,7 @@ class JobTable:
         }
         copied = [file for file in staged if not stays[file]]
         copies = self._with_keys(snapshot, change, copied, keys_of, self._manifest or None)
-        return [*filter(stays.get, staged), *copies], videos.emptied()
+        return [*filter(stays.get, staged), *copies], videos.emptied(), stored
 
     def _with_keys(
         self,

@@ -9,18 +9,26 @@ from urllib.parse import unquote
 import numpy as np
 from pyarrow import compute as pc
 
-from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST, Snapshot
+from zoofleet._outputs.delta.footage_files import MAX_FILE_SECONDS
+from zoofleet._outputs.delta.log import CHECKPOINT, JOB, KEY, MANIFEST, DataFile, Snapshot
+from zoofleet._outputs.updates.footage import is_recording, may_rewrite
 from zoofleet._outputs.updates.identity import ITEM_DIGITS, hashed, model_name_of
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import filters, split_pattern
+from zoofleet._values.recordings import ROUNDING, clock_limits
 from zoofleet._wire.sources import folder_uri, unpinned, uri_name
 from zoofleet.errors import NotFoundError, ZoofleetError
 from zoofleet.scheduler.outputs.delta.rows import item_parts, keys_in, mask_of, of_models
+from zoofleet.scheduler.outputs.delta.stored_videos import END_COLUMNS, End
 from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
-from zoofleet.scheduler.outputs.names import UNREADABLE_MARK, HashSet, Inventory
+from zoofleet.scheduler.outputs.names import UNREADABLE_MARK, HashSet, Inventory, footage_mark
 from zoofleet.scheduler.queue.records import JobRecord
 
 _UNNAMED: Final = np.dtype([("item", f"S{ITEM_DIGITS}"), ("is_gone", np.bool_)])
+
+_NEEDS_SINCE: Final = (
+    "the table may be the only record of footage that is gone; to delete its rows, give a time range with --since"
+)
 
 _LISTS: Final = f"{TABLE_FILES}/lists"
 """Has the inventory of each list's last job that pruned, because a row names only the list that wrote it."""
@@ -45,6 +53,7 @@ class Pruner:
         self._inventory = inventory
         self._folder = folder
         self._spec = spec = job.spec
+        self._options = spec.tasks[0].video.recording
         self._named = inventory.to_set()
         self._inputs = inputs
         scopes = list(spec.output.prune_scope)
@@ -63,13 +72,21 @@ class Pruner:
         A job prunes nothing if one of `newer_jobs`, an Arrow array of names, has written rows of its kind.
         """
         self.others, self.warning = 0, ""
+        if is_recording(self._options) and not may_rewrite(self._options):
+            self.warning = _NEEDS_SINCE
+            return HashSet([])
         unnamed = []
-        for rows in snapshot.scan(("item", "video", "source", KEY, JOB, MANIFEST)):
+        columns = ["item", "video", "source", KEY, JOB, MANIFEST]
+        if self._spec.tasks[0].HasField("video"):
+            columns = [name for name in dict.fromkeys((*columns, *END_COLUMNS)) if name in snapshot.stored]
+        for rows in (batch for file in self.files_in_range(snapshot) for batch in snapshot.batches(file, columns)):
             of_kind = mask_of(rows["video"].is_valid()) == self._spec.tasks[0].HasField("video")
             if (of_kind & mask_of(pc.is_in(rows[JOB], newer_jobs))).any():
                 self.others, self.warning = 0, "a newer job has written to the table"
                 return HashSet([])
             unnamed.append(self._unnamed_in(rows if of_kind.all() else rows.filter(of_kind)))
+            if self.warning:
+                return HashSet([])
         found = np.concatenate([np.empty(0, _UNNAMED), *unnamed])
         items, is_gone = found["item"], found["is_gone"]
         if len(found) and not (self._is_listing or self._spec.output.prune_all):
@@ -82,6 +99,11 @@ class Pruner:
             is_gone &= ~is_shared
             self.others = int((~is_gone).sum())
         return HashSet([items[is_gone]])
+
+    def files_in_range(self, snapshot: Snapshot) -> list[DataFile]:
+        """Return the data files that may have rows in the job's time range, or the last rows of their videos."""
+        since, until = clock_limits(self._options)
+        return [file for file in snapshot.files if file.may_hold(None, since - ROUNDING, until + MAX_FILE_SECONDS)]
 
     def remember(self) -> None:
         """Store which items a list names, once the job has pruned."""
@@ -107,6 +129,13 @@ class Pruner:
             (listed or not named) and not self._may_exist(source) if self._is_in_scope(source) else listed
             for source, named, listed in zip(sources, is_named, is_listed | self._spec.output.prune_all, strict=True)
         ]
+        if is_recording(self._options):  # a moved file is still there
+            ends = (End.of(row, self._options) for row in rows.to_pylist())
+            marks = [hashed(footage_mark(end.camera, end.video, self._options)) for end in ends]
+            found["is_gone"] &= ~self._named.has(np.array(marks, items.dtype))
+        elif CHECKPOINT in rows.schema.names and not may_rewrite(self._options):
+            is_footage = found["is_gone"] & ~is_unreadable & mask_of(rows[CHECKPOINT].is_valid())
+            self.warning = _NEEDS_SINCE if is_footage.any() else ""
         return found[~is_unreadable]
 
     def _is_in_scope(self, source: str) -> bool:

@@ -39,24 +39,34 @@ def unchanged_successes(
     return [keys[succeeded.has(keys)] for keys in unchanged]
 
 
-def moved_input_warnings(snapshot: Snapshot, job: JobRecord) -> list[str]:
-    """Return a warning if other jobs have stored a finished job's files under another location."""
+def moved_input_warnings(
+    snapshot: Snapshot, job: JobRecord, added: Sequence[DataFile], nearby: Sequence[DataFile] | None
+) -> list[str]:
+    """Return a warning if other jobs have stored a finished job's files under another location.
+
+    Args:
+        snapshot: the table after the job's last commit.
+        job: the job.
+        added: the data files of that commit.
+        nearby: for a recording, the earlier data files from the same time. No others are opened then.
+    """
     name, moved = job_name(job.job_id), MovedInputs()
     if all(name in transaction for transaction in snapshot.transactions):
         return []
     stride = max(job.committed // SAMPLE_SIZE, 1)
     # Parts are named after their job. Rewritten files may have rows of any job.
-    own = [file for file in snapshot.files if job.job_id in file.name or not file.name.startswith("part-")]
+    files = snapshot.files if nearby is None else list({*added, *nearby} & set(snapshot.files))
+    own = [file for file in files if job.job_id in file.name or not file.name.startswith("part-")]
     for batch in _batches(snapshot, own, (*ENTRY_KEYS, JOB)):
         rows = _with_source(batch.filter(pc.equal(batch[JOB], name)))
         for row in rows.take(np.arange(0, rows.num_rows, stride)).to_pylist():
             moved.add_new(Entry.of(row))
-    others = [file for file in snapshot.files if job.job_id not in file.name]
+    others = [file for file in files if job.job_id not in file.name]
     for batch in _batches(snapshot, others, (*ENTRY_KEYS, JOB)):
         rows = _with_source(batch.filter(pc.not_equal(batch[JOB], name)))
         for row in rows.filter(np.fromiter(map(moved.may_match, rows["source"].to_pylist()), np.bool_)).to_pylist():
             moved.add_stored(Entry.of(row))
-    return moved.warnings(_REMEDY)
+    return moved.warnings(_REMEDY if nearby is None else f"{_REMEDY} and --since")
 
 
 def _batches(snapshot: Snapshot, files: Sequence[DataFile], columns: Sequence[str]) -> Iterator[Any]:

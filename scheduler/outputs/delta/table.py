@@ -115,7 +115,7 @@ class Table:
             if not self.exists():  # unless it was created just now
                 raise AlreadyExistsError(f"it has {other[:200]!r}, but no Delta table; choose an empty folder")
         with self.snapshot() as snapshot:
-            self._changed_columns(snapshot)
+            self.changed_columns(snapshot)
             # Other writers give no statistics to the late columns of a recording.
             for file in (file for file in snapshot.files if rows and not file.statistics.is_complete):
                 for batch in snapshot.batches(file, [KEY]):
@@ -127,7 +127,7 @@ class Table:
         if not self.check() and not self.folder.create(*first_commit(self.schema)):
             self.check()
 
-    def _changed_columns(self, snapshot: Snapshot) -> tuple[list[pa.Field], list[pa.Field]]:
+    def changed_columns(self, snapshot: Snapshot) -> tuple[list[pa.Field], list[pa.Field]]:
         """Return the job's columns that the table lacks, and those that it must widen. Raises as `check`."""
         snapshot.check_writable()
         theirs = {each.name.lower(): each for each in snapshot.schema}
@@ -193,19 +193,19 @@ class Table:
         file: DataFile,
         dropped: Mask,
         change: Change,
-        look: Callable[[Any], None] | None = None,
+        looks: Sequence[Callable[[Any], None]] = (),
     ) -> list[DataFile]:
-        """Write a copy of a data file without some rows. `look` is given those rows."""
+        """Write a copy of a data file without some rows. `looks` are given those rows."""
 
         def kept() -> Iterator[Any]:
             start = 0
             for batch in snapshot.batches(file):
                 mask, start = dropped[start : start + batch.num_rows], start + batch.num_rows
-                if look is not None and mask.any():
+                for look in looks if mask.any() else ():
                     look(batch.filter(mask))
                 yield batch.filter(~mask)
 
-        return [] if dropped.all() and look is None else self.write_copy(kept(), change)
+        return [] if dropped.all() and not looks else self.write_copy(kept(), change)
 
     def remove_rows(
         self,
@@ -213,12 +213,12 @@ class Table:
         files: Iterable[DataFile],
         select: Callable[[Any], Mask],
         change: Change,
-        look: Callable[[Any], None] | None = None,
+        looks: Sequence[Callable[[Any], None]] = (),
     ) -> None:
         """Rewrite those files of which `select` chooses rows. It gets `KEY_COLUMNS`, and times for a time range."""
         for file in files:
             if (dropped := selected(snapshot, file, select, self._selecting)).any():
-                change.added += self.without(snapshot, file, dropped, change, look)
+                change.added += self.without(snapshot, file, dropped, change, looks)
                 change.removed.append(file)
                 change.removed_rows += int(dropped.sum())
 
@@ -271,7 +271,7 @@ class Table:
 
     def _altered(self, snapshot: Snapshot, change: Change) -> list[tuple[str, bytes]]:
         """Return the files of a version that brings the table's columns closer to the job's; none if they fit."""
-        absent, wider = self._changed_columns(snapshot)
+        absent, wider = self.changed_columns(snapshot)
         if not wider:
             return snapshot.with_columns(absent) if absent else []
         types = {each.name: each.type for each in wider}

@@ -35,6 +35,7 @@ from zoofleet._terminal.job_status import (
     has_all_results,
     print_details,
     print_output,
+    print_warnings,
     result_noun,
     wait_for_output,
 )
@@ -263,11 +264,13 @@ def await_output(client: Client, queued: QueuedJob, report: Report) -> None:
     """Show a job's progress until its output is complete or has failed, report it, and print a summary."""
     job = queued.job
     seconds = sum(queued.videos.seconds.values()) * len(job.tasks) if queued.videos else 0.0
-    noun, notices = result_noun(job), WaitNotices()
+    noun, notices, warnings = result_noun(job), WaitNotices(), set[str]()
     with progress() as bars:
         bar = Bar(bars, "Results", None, "s of video" if seconds else f"{noun}s")
         for state in client.watch_job(job.name):
             notices.show(state)
+            if job.of_videos:  # in time to cancel a job that counts footage again
+                print_warnings(state, warnings)
             done, total = state.committed_count, expected_results(state)
             if seconds:  # segments are about equally long
                 done, total = round(seconds * done / max(total, 1)), round(seconds)
@@ -282,7 +285,7 @@ def await_output(client: Client, queued: QueuedJob, report: Report) -> None:
         f"{counted(job.row_error_count + len(queued.unsent), 'error')}",
         soft_wrap=True,
     )
-    print_details(job)
+    print_details(job, warnings)
     print_output(job)
     _summarize(client, job, report)
 

@@ -199,6 +199,16 @@ class Storage:
         """
         return self.open_versioned(uri)[0]
 
+    def can_open(self, uri: str) -> bool:
+        """Return whether a file exists and is allowed. Raises only transient errors."""
+        try:
+            self.open(uri).close()
+        except UnavailableError:
+            raise
+        except ZoofleetError:
+            return False
+        return True
+
     def open_versioned(self, uri: str) -> tuple[BinaryIO, str]:
         """Do as `open`, and also return the version, as `read_versioned` does."""
         with _errors(uri):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, Self
@@ -156,7 +156,15 @@ def result_noun(job: Job) -> str:
     return "segment" if job.of_videos else "result"
 
 
-def print_details(job: Job) -> None:
+def print_warnings(job: Job, shown: set[str]) -> None:
+    """Print those of a job's warnings that are not among `shown`, and add them."""
+    for warning in job.warnings:
+        if warning not in shown:
+            shown.add(warning)
+            stdout().print(f"[yellow]warning:[/] {escape(warning)}", soft_wrap=True)
+
+
+def print_details(job: Job, shown_warnings: Iterable[str] = ()) -> None:
     """Print why a job ended early, which shards are damaged, and which files it skipped, if any."""
     from zoofleet._media.discovery import describe
 
@@ -164,8 +172,7 @@ def print_details(job: Job) -> None:
         stdout().print(f"[red]{escape(str(job.error))}[/]", soft_wrap=True)
     for damage in job.damaged_shards:
         stdout().print(f"[red]damaged shard {escape(damage)}[/]", soft_wrap=True)
-    for warning in job.warnings:
-        stdout().print(f"[yellow]warning:[/] {escape(warning)}", soft_wrap=True)
+    print_warnings(job, set(shown_warnings))
     for kind, count in job.skipped.items():
         stdout().print(escape(f"skipped {describe(kind, count)}{_SKIP_HINTS.get(kind, '')}"), soft_wrap=True)
 

@@ -5,10 +5,11 @@ A live source saves a small state with every frame, in times relative to that fr
 
 from __future__ import annotations
 
+import copy
 import math
 from collections import Counter
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
 import numpy as np
 
@@ -16,7 +17,18 @@ from zoofleet._tracking.tracker import Track, Tracker
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["MAX_TRACKS", "check_exact", "exact_tracks", "places_in", "restore_tracks", "resume_tracks", "saved_tracks"]
+__all__ = [
+    "MAX_TRACKS",
+    "adapted_state",
+    "check_exact",
+    "counted_regions",
+    "exact_tracks",
+    "places_in",
+    "restore_tracks",
+    "resume_tracks",
+    "saved_tracks",
+    "task_regions",
+]
 
 MAX_TRACKS: Final = 1000
 """Maximum tracks of one task in a live source's checkpoint."""
@@ -190,3 +202,38 @@ def places_in(
         if places[-place] is None and -earlier not in places:
             places[-place] = -earlier
     return places
+
+
+def task_regions(options: vision_pb2.VideoTaskOptions) -> frozenset[str]:
+    """Return a task's lines and zones as messages name them, such as `line 'door'`."""
+    return _regions(options.lines, options.zones)
+
+
+def counted_regions(state: vision_pb2.RecordingState) -> frozenset[str]:
+    """Return the `task_regions` that a state shows: all lines, and the zones that an object has entered."""
+    lines = [line for tracking in state.checkpoint.tracking for line in tracking.lines]
+    return _regions(lines, [zone for counts in state.checkpoint.counts for zone in counts.zones])
+
+
+def _regions(lines: Iterable[Any], zones: Iterable[Any]) -> frozenset[str]:
+    return frozenset([*(f"line {each.name!r}" for each in lines), *(f"zone {each.name!r}" for each in zones)])
+
+
+def adapted_state(
+    state: vision_pb2.RecordingState, options: vision_pb2.VideoTaskOptions, *, keeps_totals: bool
+) -> vision_pb2.RecordingState:
+    """Return a recording's state for a task with another model or other options, so that its objects count once."""
+    adapted, zones = copy.deepcopy(state), {zone.name for zone in options.zones}
+    for track in (track for tracking in adapted.checkpoint.tracking for track in tracking.tracks):
+        track.exact.ClearField("appearance")  # another model's embeddings are not comparable
+        for name in track.visits.keys() - zones:
+            del track.visits[name]
+    for counts in adapted.checkpoint.counts:
+        kept = [zone for zone in counts.zones if zone.name in zones]
+        counts.ClearField("zones")
+        counts.zones.extend(kept)
+        if not keeps_totals:
+            counts.ClearField("lines")
+            for zone in counts.zones:
+                zone.enter_count, zone.exit_count, zone.total_dwell_seconds = zone.enter_count - zone.exit_count, 0, 0
+    return adapted

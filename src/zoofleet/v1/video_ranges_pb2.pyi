@@ -317,12 +317,15 @@ class RecordingCheckpoint(message.Message):
     TASK_DIGEST_FIELD_NUMBER: builtins.int
     IS_INCOMPLETE_FIELD_NUMBER: builtins.int
     STATE_FIELD_NUMBER: builtins.int
+    OPTIONS_DIGEST_FIELD_NUMBER: builtins.int
     task_digest: builtins.str
     """The digest of the task without its time range."""
     is_incomplete: builtins.bool
     """Whether the footage has an error that a later job should retry."""
     state: builtins.bytes
     """A serialized `RecordingState`."""
+    options_digest: builtins.str
+    """The digest of the task without its time range and layout. Empty if a worker of 0.6 wrote it."""
     @builtins.property
     def footage(self) -> containers.RepeatedCompositeFieldContainer[Footage]:
         """The footage since the previous checkpoint. The last one has this row."""
@@ -334,9 +337,10 @@ class RecordingCheckpoint(message.Message):
         task_digest: builtins.str = ...,
         is_incomplete: builtins.bool = ...,
         state: builtins.bytes = ...,
+        options_digest: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["footage", b"footage", "is_incomplete", b"is_incomplete", "state", b"state", "task_digest", b"task_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["footage", b"footage", "is_incomplete", b"is_incomplete", "options_digest", b"options_digest", "state", b"state", "task_digest", b"task_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...

@@ -15,6 +15,7 @@ from zoofleet._outputs.base import Layout, Record
 from zoofleet._outputs.delta.log import CHECKPOINT
 from zoofleet._outputs.parts import File, Row, rows_of_frame, with_files
 from zoofleet._outputs.registry import FORMATS
+from zoofleet._outputs.updates.footage import options_digest
 from zoofleet._outputs.updates.identity import DELETED, without_columns
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.recordings import recording_digest
@@ -102,6 +103,7 @@ class SpanEncoder:
         checkpoint = video_ranges_pb2.RecordingCheckpoint(
             footage=outline.footage,
             task_digest=recording_digest(self._job.tasks[place]),
+            options_digest=options_digest(self._job.tasks[place]),
             is_incomplete=place in self._incomplete,
             state=state.SerializeToString(),
         )

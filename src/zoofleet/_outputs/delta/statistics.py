@@ -42,7 +42,7 @@ class Statistics:
     def is_null(self, column: str) -> bool:
         """Return whether a column is known to be null in every row."""
         nulls = self._value("nullCount", column)
-        return nulls is not None and nulls == self._parsed.get("numRecords")
+        return isinstance(nulls, int) and nulls == self._parsed.get("numRecords")
 
     def texts(self, column: str) -> tuple[str, str]:
         """Return inclusive bounds of a string column's values."""

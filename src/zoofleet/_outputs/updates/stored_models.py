@@ -41,6 +41,9 @@ def models_in_table(opener: Opener, lister: Lister, guard: Guard = UNLIMITED) ->
         if not set(_COLUMNS) <= set(snapshot.schema.names):
             return {}
         for file in snapshot.files:
+            first, last = file.statistics.texts("model_name")
+            if file.statistics.is_null("model_name") or (first == last and not sample.wants(first)):
+                continue
             if not any(map(sample.wants_any, snapshot.batches(file, ["model_name"]))):
                 continue
             for rows in filter(sample.wants_any, snapshot.batches(file, _COLUMNS)):

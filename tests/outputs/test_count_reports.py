@@ -221,3 +221,11 @@ def test_the_command_selects_cameras_and_times(tmp_path):
     printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     found = [(row["start"], row["camera"], row["in"]) for row in csv.DictReader(io.StringIO(printed))]
     assert found == [("2026-03-01T11:02:00+01:00", "yard", "12")]
+
+
+def test_cameras_in_separate_data_files_share_their_lines(tmp_path):
+    append(tmp_path, 1, [row | {"_checkpoint": None} for row in rows(0, 60, events=[], camera="door")])
+    append(tmp_path, 1, rows(0, 60, camera="yard"))
+    append(tmp_path, 1, [{"video": "0.mp4", "camera": "gate", "model": "a", "error": {"message": "truncated"}}])
+    with pytest.warns(UserWarning, match="failed, such as in 0.mp4"):
+        assert sums(tmp_path) == {"door mid": (0, 59), "yard mid": (12, 59)}

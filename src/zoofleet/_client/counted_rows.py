@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import pyarrow as pa
@@ -38,6 +38,9 @@ class _FileRows:
     def __init__(self, reader: OutputReader, name: str) -> None:
         self._reader, self._name = reader, name
         self.job_times: Mapping[str, int] = {}
+
+    def divide(self, selection: Selection) -> Iterable[Selection]:
+        return [selection]
 
     def read(self, selection: Selection) -> Iterable[pa.Table]:
         return self._reader.scan(self._name)
@@ -80,6 +83,15 @@ class _TableRows:
             job = "/".join(name.split("/")[1:3])
             self.job_times[job] = min(time, self.job_times.get(job, time))
 
+    def divide(self, selection: Selection) -> Iterable[Selection]:
+        cameras = set()
+        for file in (each for each in self._snapshot.files if _may_hold(each, selection)):
+            first, last = file.statistics.texts("camera")
+            if first != last or file.statistics.may_have("camera", ""):
+                return [selection]
+            cameras.add(first)
+        return [replace(selection, cameras=frozenset([camera])) for camera in sorted(cameras)]
+
     def read(self, selection: Selection) -> Iterator[pa.Table]:
         snapshot = self._snapshot
         self._skipped.clear()
@@ -96,7 +108,7 @@ class _TableRows:
         return any(each.may_hold(camera, start / MICRO, (end + 1) / MICRO) for each in self._skipped)
 
     def _takes(self, part: DataFile | _RowGroup, selection: Selection) -> bool:
-        if any(part.may_hold(camera, selection.since, selection.until) for camera in selection.cameras or [None]):
+        if _may_hold(part, selection):
             return True
         self._skipped.append(part)
         return False
@@ -120,6 +132,10 @@ class _TableRows:
 
     def _is_used(self, column: str, field: str) -> bool:
         return column in COLUMNS and column in self._snapshot.stored and field in FIELDS.get(column, (field,))
+
+
+def _may_hold(part: DataFile | _RowGroup, selection: Selection) -> bool:
+    return any(part.may_hold(camera, selection.since, selection.until) for camera in selection.cameras or [None])
 
 
 def _without_views(field: pa.Field) -> pa.Field:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
 import numpy as np
 
-from zoofleet._tracking.periods import MICRO, PeriodSums
+from zoofleet._tracking.periods import MICRO, TOLERANCE, PeriodSums
 from zoofleet._tracking.regions import Region, add_counts
 from zoofleet._tracking.runs import Breaks, Integers, Runs, observed, overlapping
 from zoofleet._tracking.selection import Selection
@@ -62,164 +63,187 @@ class Findings:
     with_lost_files: set[int]
 
 
-def add_series(
-    sums: PeriodSums,
-    found: Findings,
-    selection: Selection,
-    job_times: Mapping[str, int],
-    may_have_skipped: Callable[[str, int, int], bool],
-) -> list[str]:
-    """Add each moment of each camera's lines and zones to `sums` once, and return warnings.
-
-    `job_times` and `may_have_skipped` are those of `stored_counts.Rows`.
-    """
-    report = _Report(found, selection, may_have_skipped)
-    tallies = list(report.latest_tallies(job_times))
-    models: dict[tuple[str, Region, str], set[str]] = defaultdict(set)
-    for number, region, _ in tallies:
-        models[report.cameras[number], region, found.series[number].job].add(found.series[number].model)
-    compared = {(camera, region) for (camera, region, _), each in models.items() if len(each) > 1}
-    shown = []
-    for number, region, tally in tallies:
-        camera = report.cameras[number]
-        model = found.series[number].model if (camera, region) in compared else ""
-        shown.append((camera, region._replace(model=model), tally))
-    for camera, region, tally in sorted(shown, key=lambda each: (each[1].model, each[1].is_zone, each[1].name)):
-        sums.include(camera, [region])
-        for start, end in tally.spans.tolist():
-            sums.observe(camera, [region], start, end)
-        _add_events(sums, camera, region, tally, found.kinds)
-    for number, spans in report.spans.items():
-        if not report.regions[number]:
-            for start, end in spans.tolist():
-                sums.observe(report.cameras[number], [], start, end)
-    return list(report.notes.values())
-
-
-class _Report:
-    """The series of an output.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Counted:
+    """What one series has counted.
 
     Attributes:
-        regions: the lines and zones of each series.
-        cameras: the camera under which it is shown.
-        spans: (S, 2) each: the selected time that it has observed.
-        notes: a warning for some cameras.
+        camera: the camera under which it is shown.
+        source: equal for the series of that camera which may have the same footage.
+        spans: (S, 2): the time that it has observed.
+        events: the columns `time`, `kind` and `dwell`, in order of time.
     """
 
-    def __init__(self, found: Findings, selection: Selection, may_have_skipped: Callable[[str, int, int], bool]):
-        self._found = found
-        self._selection = selection
-        self._may_have_skipped = may_have_skipped
-        self._events = _by_series(found.events, np.lexsort([found.events["time"], found.events["series"]]))
-        self._runs = _by_series(found.runs, np.arange(len(found.runs["series"])))
-        self._sources = _sources(found)
-        self.notes: dict[str, str] = {}
-        self.regions = self._regions()
-        self.cameras = self._cameras()
-        self.spans = self._spans()
+    series: Series
+    camera: str
+    source: int
+    spans: Integers
+    events: Runs
 
-    def latest_tallies(self, job_times: Mapping[str, int]) -> Iterator[tuple[int, Region, Tally]]:
+    @property
+    def task(self) -> tuple[str, str]:
+        return self.series.model, self.series.task_digest
+
+
+class Report:
+    """Collects the series of an output.
+
+    Args:
+        selection: the periods to report.
+        job_times: the creation times of jobs. Those without one are in the order of their rows.
+    """
+
+    def __init__(self, selection: Selection, job_times: Mapping[str, int]) -> None:
+        self._since = int(max(selection.since * MICRO, -(2**62)))
+        self._until = int(min(selection.until * MICRO, 2**62))
+        self._job_times = job_times
+        self._counted: list[_Counted] = []
+        self._kinds: dict[Kind, int] = {}
+        self._regions: dict[tuple[str, str], set[Region]] = defaultdict(set)
+        """The lines and zones that any camera has shown, by task."""
+        self._notes: dict[str, str] = {}
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has no series."""
+        return not self._counted
+
+    def add(self, found: Findings, may_have_skipped: Callable[[str, int, int], bool]) -> None:
+        """Take all series of some cameras. `may_have_skipped` is that of `stored_counts.Rows`."""
+        runs, sources = _by_series(found.runs, slice(None)), _sources(found)
+        events = _by_series(found.events, np.lexsort([found.events["time"], found.events["series"]]))
+        no_events = {name: values[:0].copy() for name, values in found.events.items()}
+        for number, each in enumerate(found.series):
+            kinds = np.unique(events.get(number, no_events)["kind"]).tolist()
+            self._regions[each.model, each.task_digest].update(
+                found.regions.get(number, ()), (found.kinds[kind].region for kind in kinds)
+            )
+        cameras, groups = _cameras(found, runs, sources), defaultdict(list)
+        for number in runs:
+            each = found.series[number]
+            regions = frozenset(self._regions[each.model, each.task_digest])
+            groups[cameras[number], each.camera, each.model, regions].append(number)
+        spans: dict[int, list[list[int]]] = defaultdict(list)
+        for (_, camera, _, _), numbers in groups.items():
+            for number, *span in _observed(found, runs, numbers, is_joined=bool(camera)):
+                spans[number].append(self._extended(partial(may_have_skipped, camera), *span))
+        numbering = np.array([self._kinds.setdefault(kind, len(self._kinds)) for kind in found.kinds], np.int32)
+        for number in runs:
+            own = events.get(number, no_events)
+            self._counted.append(
+                _Counted(
+                    series=found.series[number],
+                    camera=cameras[number],
+                    source=sources[number],
+                    spans=np.array(spans[number], np.int64).reshape(-1, 2),
+                    events={"time": own["time"], "kind": numbering[own["kind"]], "dwell": own["dwell"]},
+                )
+            )
+
+    def add_to(self, sums: PeriodSums) -> list[str]:
+        """Add each moment of each camera's lines and zones to `sums` once, and return warnings."""
+        tallies, kinds = list(self._latest_tallies()), list(self._kinds)
+        models: dict[tuple[str, Region, str], set[str]] = defaultdict(set)
+        for each, region, _ in tallies:
+            models[each.camera, region, each.series.job].add(each.series.model)
+        compared = {(camera, region) for (camera, region, _), own in models.items() if len(own) > 1}
+        shown = [
+            (each.camera, region._replace(model=each.series.model if (each.camera, region) in compared else ""), tally)
+            for each, region, tally in tallies
+        ]
+        for camera, region, tally in sorted(shown, key=lambda each: (each[1].model, each[1].is_zone, each[1].name)):
+            sums.include(camera, [region])
+            for start, end in tally.spans.tolist():
+                sums.observe(camera, [region], start, end)
+            _add_events(sums, camera, region, tally, kinds)
+        for each in (each for each in self._counted if not self._regions[each.task]):
+            for start, end in each.spans.tolist():
+                sums.observe(each.camera, [], start, end)
+        return list(self._notes.values())
+
+    def _latest_tallies(self) -> Iterator[tuple[_Counted, Region, Tally]]:
         """Yield what each series has counted in the selected time and no later job has observed."""
-        series, kinds = self._found.series, self._found.kinds
-        # Without times, later jobs are those whose rows were stored later.
-        places = {each.job: number for number, each in enumerate(series)}
-        order = sorted(self.spans, key=lambda at: (job_times.get(series[at].job, 0), places[series[at].job]))
+        ranks = {
+            each.series.job: (self._job_times.get(each.series.job, 0), at) for at, each in enumerate(self._counted)
+        }
+        order = sorted(self._counted, key=lambda each: ranks[each.series.job], reverse=True)
         coverages: dict[tuple[str, int, Region], Coverage] = defaultdict(Coverage)
         manifests: dict[str, set[str]] = defaultdict(set)
-        for _, numbers in groupby(reversed(order), key=lambda at: series[at].job):
-            own = [(at, region, self._tally(at, region, kinds)) for at in numbers for region in self.regions[at]]
-            for number, region, tally in own:
-                camera, manifest = self.cameras[number], series[number].manifest
-                rest = coverages[camera, self._sources[number], region].rest_of(tally)
-                if _seconds(rest) < _seconds(tally) / 2 and series[number].camera and manifest not in manifests[camera]:
-                    self.notes[camera] = (
-                        f"the camera {camera!r} has footage of the same time from {manifest or 'an upload'} and from "
-                        "another manifest; only the latest job's is counted"
+        for _, of_job in groupby(order, key=lambda each: each.series.job):
+            own = [(each, region, self._tally(each, region)) for each in of_job for region in self._regions[each.task]]
+            for each, region, tally in own:
+                rest = self._selected(coverages[each.camera, each.source, region].rest_of(tally))
+                is_replaced = _seconds(rest) < _seconds(self._selected(tally)) - TOLERANCE / MICRO
+                if is_replaced and each.series.camera and each.series.manifest not in manifests[each.camera]:
+                    self._notes[each.camera] = (
+                        f"the camera {each.camera!r} has footage of the same time from "
+                        f"{each.series.manifest or 'an upload'} and from another manifest; only the latest job's counts"
                     )
-                if len((rest := self._selected(rest)).spans) or len(rest.times):
-                    yield number, region, rest
-            for number, region, tally in own:
-                coverages[self.cameras[number], self._sources[number], region].add(tally)
-                manifests[self.cameras[number]].add(series[number].manifest)
+                if len(rest.spans) or len(rest.times):
+                    yield each, region, rest
+            for each, region, tally in own:
+                coverages[each.camera, each.source, region].add(tally)
+                manifests[each.camera].add(each.series.manifest)
 
-    def _tally(self, number: int, region: Region, kinds: Sequence[Kind]) -> Tally:
-        events = self._events.get(number) or {name: values[:0] for name, values in self._found.events.items()}
-        is_own = np.array([kind.region == region for kind in kinds], np.bool_)[events["kind"]]
-        return Tally(self.spans[number], events["time"][is_own], events["kind"][is_own], events["dwell"][is_own])
+    def _tally(self, counted: _Counted, region: Region) -> Tally:
+        events = counted.events
+        is_own = np.array([kind.region == region for kind in self._kinds], np.bool_)[events["kind"]]
+        own = slice(None) if is_own.all() else is_own
+        return Tally(counted.spans, events["time"][own], events["kind"][own], events["dwell"][own])
 
     def _selected(self, tally: Tally) -> Tally:
-        since, until = _limits(self._selection)
+        since, until = self._since, self._until
         spans = tally.spans[(tally.spans[:, 1] >= since) & (tally.spans[:, 0] < until)].clip(since, until)
         places = tally.places(since, until - 1)
         return Tally(spans, tally.times[places], tally.kinds[places], tally.dwell[places])
 
-    def _regions(self) -> list[frozenset[Region]]:
-        """Return the lines and zones of each series: all that any camera has shown for its task."""
-        found = self._found
-        of_tasks: dict[tuple[str, str], set[Region]] = defaultdict(set)
-        for number, each in enumerate(found.series):
-            kinds = np.unique(self._events[number]["kind"]).tolist() if number in self._events else ()
-            of_tasks[each.model, each.task_digest].update(
-                found.regions.get(number, ()), (found.kinds[kind].region for kind in kinds)
-            )
-        return [frozenset(of_tasks[each.model, each.task_digest]) for each in found.series]
-
-    def _cameras(self) -> list[str]:
-        """Return the camera of each series. Without a layout, manifests that cover the same time name it."""
-        series, sources = self._found.series, self._sources
-        unnamed = [number for number in self._runs if not series[number].camera]
-        pairs = set(zip(*map(np.ndarray.tolist, overlapping(self._joined(unnamed))), strict=True)) if unnamed else ()
-        is_shared = any(
-            series[one].manifest != series[other].manifest and sources[one] != sources[other] for one, other in pairs
-        )
-        return [each.camera or (each.manifest or "(uploaded)" if is_shared else "") for each in series]
-
-    def _spans(self) -> dict[int, Integers]:
-        found, groups = self._found, defaultdict(list)
-        for number in self._runs:
-            series = found.series[number]
-            groups[self.cameras[number], series.camera, series.model, self.regions[number]].append(number)
-        spans: dict[int, list[list[int]]] = defaultdict(list)
-        for (_, camera, _, _), numbers in groups.items():
-            runs = self._joined(numbers)
-            is_one_recording = np.array_equal(*overlapping(runs))
-            for some in [runs] if is_one_recording else [self._runs[number] for number in numbers]:
-                is_lossy = not found.with_lost_files.isdisjoint(numbers)
-                for number, *span in observed(
-                    some, found.breaks, is_joined=bool(camera), has_lost_files=is_lossy
-                ).tolist():
-                    spans[number].append(self._extended(camera, *span))
-        return {number: np.array(each, np.int64) for number, each in spans.items()}
-
-    def _extended(self, camera: str, start: int, end: int, back: int, ahead: int) -> list[int]:
+    def _extended(
+        self, may_have_skipped: Callable[[int, int], bool], start: int, end: int, back: int, ahead: int
+    ) -> list[int]:
         """Extend a span to the limits of the selection if it continues in rows that were not read."""
-        since, until = _limits(self._selection)
-        if start - back < since <= start and self._may_have_skipped(camera, start - back, since):
-            start = since - 1
-        if end < until <= end + ahead and self._may_have_skipped(camera, until, end + ahead):
-            end = until
+        if start - back < self._since <= start and may_have_skipped(start - back, self._since):
+            start = self._since - 1
+        if end < self._until <= end + ahead and may_have_skipped(self._until, end + ahead):
+            end = self._until
         return [start, end]
 
-    def _joined(self, numbers: Sequence[int]) -> Runs:
-        return {name: np.concatenate([self._runs[at][name] for at in numbers]) for name in self._found.runs}
+
+def _cameras(found: Findings, runs: Mapping[int, Runs], sources: Sequence[int]) -> list[str]:
+    """Return the camera of each series. Without a layout, manifests that cover the same time name it."""
+    series = found.series
+    unnamed = [runs[number] for number in runs if not series[number].camera]
+    pairs = set(zip(*map(np.ndarray.tolist, overlapping(_joined(unnamed))), strict=True)) if unnamed else ()
+    is_shared = any(
+        series[one].manifest != series[other].manifest and sources[one] != sources[other] for one, other in pairs
+    )
+    return [each.camera or (each.manifest or "(uploaded)" if is_shared else "") for each in series]
 
 
-def _limits(selection: Selection) -> tuple[int, int]:
-    """Return the selected time in microseconds."""
-    return int(max(selection.since * MICRO, -(2**62))), int(min(selection.until * MICRO, 2**62))
+def _observed(
+    found: Findings, runs: Mapping[int, Runs], numbers: Sequence[int], *, is_joined: bool
+) -> Iterator[list[int]]:
+    """Yield the `observed` spans of some series, which continue each other unless they cover the same time."""
+    parts = [runs[number] for number in numbers]
+    whole, has_lost_files = _joined(parts), not found.with_lost_files.isdisjoint(numbers)
+    for some in [whole] if np.array_equal(*overlapping(whole)) else parts:
+        yield from observed(some, found.breaks, is_joined=is_joined, has_lost_files=has_lost_files).tolist()
+
+
+def _joined(parts: Sequence[Runs]) -> Runs:
+    return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
 
 def _seconds(tally: Tally) -> float:
     return float(np.diff(tally.spans).sum()) / MICRO
 
 
-def _by_series(columns: Runs, order: Integers) -> dict[int, Runs]:
+def _by_series(columns: Runs, order: Integers | slice) -> dict[int, Runs]:
     """Divide columns by their `series`, given an order that sorts them by it."""
     columns = {name: values[order] for name, values in columns.items()}
     starts = np.flatnonzero(np.diff(columns["series"], prepend=-1)).tolist()
     return {
         int(columns["series"][start]): {name: values[start:end] for name, values in columns.items()}
-        for start, end in pairwise([*starts, len(order)])
+        for start, end in pairwise([*starts, len(columns["series"])])
     }
 
 

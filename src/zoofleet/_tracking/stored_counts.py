@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from itertools import compress
 from typing import Any, Final, Protocol
 
 import numpy as np
@@ -18,7 +19,7 @@ from zoofleet._tracking.periods import DAY, MAX_INTERVAL, MICRO, Calendar, Perio
 from zoofleet._tracking.regions import Region
 from zoofleet._tracking.runs import NO_FRAME, Breaks, Integers, Runs, merged, summaries
 from zoofleet._tracking.selection import EVERYTHING, Selection
-from zoofleet._tracking.series import Findings, Kind, Series, add_series
+from zoofleet._tracking.series import Findings, Kind, Report, Series
 from zoofleet._values.count_history import CountHistory
 from zoofleet._values.recordings import STARTS_EARLY
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
@@ -56,6 +57,11 @@ _ORIGIN_SHIFT: Final = 123_457
 _MODEL_DIGITS: Final = 8
 """The end of a `_key` that stands for the model. The rest stands for the video."""
 
+_UNTIMED: Final = "the counts leave out videos without a clock time, such as {}"
+_FAILED: Final = "the counts leave out footage that failed, such as in {}"
+_OVERLAP: Final = "by its name, {} overlaps the previous file, so objects may be counted twice"
+_SAME_NAME: Final = "several videos have the same name and time, and their counts are added together"
+
 
 class Rows(Protocol):
     """The rows of an output."""
@@ -63,6 +69,9 @@ class Rows(Protocol):
     @property
     def job_times(self) -> Mapping[str, int]:
         """The creation times of the jobs that wrote them, as far as they are known."""
+
+    def divide(self, selection: Selection) -> Iterable[Selection]:
+        """Return a selection for each camera if no rows are then read twice, and otherwise the whole."""
 
     def read(self, selection: Selection) -> Iterable[pa.Table]:
         """Yield at least the selected rows, in any order."""
@@ -78,24 +87,32 @@ def stored_counts(rows: Rows, calendar: Calendar, selection: Selection) -> Count
         FailedPreconditionError: no selected row has counts and a clock time.
         InvalidArgumentError: a column has the wrong type.
     """
-    scan = _Scan(rows.read(selection), selection, Breaks(*np.zeros((2, 0), np.int64)))
-    if (found := scan.findings()) is None:
-        raise _nothing_found(rows, scan, calendar, selection)
-    files, breaks = found.runs["file"], found.breaks
-    if (breaks.up_to(files, found.runs["first"]) != breaks.up_to(files, found.runs["last"])).any():
-        scan = _Scan(rows.read(selection), selection, breaks)  # frames failed in the middle of a file
-        found = scan.findings() or found
-    sums = PeriodSums(calendar, selection)
-    for day, video in scan.videos.items():
-        sums.name(day, video)
-    for note in (*scan.notes(found.runs), *add_series(sums, found, selection, rows.job_times, rows.may_have_skipped)):
+    sums, report = PeriodSums(calendar, selection), Report(selection, rows.job_times)
+    notes: dict[str, str] = {}
+    for part in rows.divide(selection):  # so that only one camera's files are in memory
+        scan = _Scan(rows.read(part), part, Breaks(*np.zeros((2, 0), np.int64)))
+        if (found := scan.findings()) is not None and _has_inner_breaks(found):
+            scan = _Scan(rows.read(part), part, found.breaks)
+            found = scan.findings()
+        notes = scan.examples(found) | notes
+        for day, video in scan.videos.items():
+            sums.name(day, video)
+        if found is not None:
+            report.add(found, rows.may_have_skipped)
+    if report.is_empty:
+        raise no_clock_time(notes[_UNTIMED]) if _UNTIMED in notes else _nothing_found(rows, calendar, selection)
+    for note in (*(text.format(video) for text, video in notes.items()), *report.add_to(sums)):
         warnings.warn(note, stacklevel=3)
     return sums.history()
 
 
-def _nothing_found(rows: Rows, scan: _Scan, calendar: Calendar, selection: Selection) -> FailedPreconditionError:
-    if scan.untimed:
-        return no_clock_time(scan.untimed)
+def _has_inner_breaks(found: Findings) -> bool:
+    """Return whether frames failed in the middle of a run, which only a second pass can divide."""
+    files, breaks = found.runs["file"], found.breaks
+    return bool((breaks.up_to(files, found.runs["first"]) != breaks.up_to(files, found.runs["last"])).any())
+
+
+def _nothing_found(rows: Rows, calendar: Calendar, selection: Selection) -> FailedPreconditionError:
     if selection == EVERYTHING:
         return FailedPreconditionError("it has no frame that was analyzed with a line or zone")
     tables = rows.read(replace(selection, cameras=frozenset())) if selection.cameras else ()
@@ -113,12 +130,11 @@ class _Scan:
 
     Attributes:
         videos: a video of each day since the epoch.
-        untimed: a video without clock time.
     """
 
     def __init__(self, tables: Iterable[pa.Table], selection: Selection, known: Breaks) -> None:
         self.videos: dict[int, str] = {}
-        self.untimed = ""
+        self._untimed = ""
         self._selection, self._known = selection, known
         self._series: dict[Series, int] = {}
         self._regions: dict[int, set[Region]] = defaultdict(set)
@@ -153,20 +169,20 @@ class _Scan:
             with_lost_files=set(failed[~np.isin(failed[:, 1], runs["file"]), 0].tolist()),
         )
 
-    def notes(self, runs: Runs) -> Iterator[str]:
-        """Yield what a reader of the counts must know."""
-        if self.untimed:
-            yield f"the counts leave out videos without a clock time, such as {self.untimed}"
-        is_selected = (runs["end"] >= self._selection.since * MICRO) & (runs["start"] < self._selection.until * MICRO)
+    def examples(self, found: Findings | None) -> dict[str, str]:
+        """Return the warnings that apply to the selection, each with a video that it is about."""
+        notes = {_UNTIMED: self._untimed} if self._untimed else {}
         files = np.array([file for _, file, _ in self._failures], np.int64)
-        matters = np.isin(files, runs["file"][is_selected]) | ~np.isin(files, runs["file"])
-        videos = {key[2]: video for (key, video), keep in zip(self._failures.items(), matters, strict=True) if keep}
-        if False in videos:
-            yield f"the counts leave out footage that failed, such as in {videos[False]}"
-        if True in videos:
-            yield f"by its name, {videos[True]} overlaps the previous file, so objects may be counted twice"
-        if (runs["beginnings"][is_selected] > 1).any():
-            yield "several videos have the same name and time, and their counts are added together"
+        matters = np.ones(len(files), np.bool_)
+        if found is not None:
+            runs, selection = found.runs, self._selection
+            is_selected = (runs["end"] >= selection.since * MICRO) & (runs["start"] < selection.until * MICRO)
+            matters = np.isin(files, runs["file"][is_selected]) | ~np.isin(files, runs["file"])
+            if (runs["beginnings"][is_selected] > 1).any():
+                notes[_SAME_NAME] = ""
+        for (_, _, is_overlap), video in compress(self._failures.items(), matters):
+            notes.setdefault(_OVERLAP if is_overlap else _FAILED, video)
+        return notes
 
     def _add(self, rows: pa.Table) -> None:
         if "stream" in rows.column_names and "outage" in rows.column_names:
@@ -196,8 +212,8 @@ class _Scan:
             for at, message in zip(stretches[is_failed].tolist(), messages, strict=True):
                 key = int(series[at]), int(files[at]), message.startswith(STARTS_EARLY)
                 self._failures.setdefault(key, texts["video"][at].as_py())
-        if not self.untimed and (is_untimed := ~is_failed & ~is_timed).any():
-            self.untimed = texts["video"][stretches[is_untimed.argmax()]].as_py()
+        if not self._untimed and (is_untimed := ~is_failed & ~is_timed).any():
+            self._untimed = texts["video"][stretches[is_untimed.argmax()]].as_py()
         if "_checkpoint" in rows.column_names:
             self._add_checkpoints(rows["_checkpoint"], series, stretches)
         is_counted = is_timed & ~is_failed

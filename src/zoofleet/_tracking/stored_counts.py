@@ -115,8 +115,10 @@ def _has_inner_breaks(found: Findings) -> bool:
 def _nothing_found(rows: Rows, calendar: Calendar, selection: Selection) -> FailedPreconditionError:
     if selection == EVERYTHING:
         return FailedPreconditionError("it has no frame that was analyzed with a line or zone")
-    tables = rows.read(replace(selection, cameras=frozenset())) if selection.cameras else ()
-    others = {name for table in tables for name in _texts(table, "camera").dictionary.to_pylist()}
+    others: set[str] = set()
+    for part in rows.divide(replace(selection, cameras=frozenset())) if selection.cameras else ():
+        tables = () if part.cameras else rows.read(part)
+        others.update(part.cameras, *(_texts(table, "camera").dictionary.to_pylist() for table in tables))
     return selection.nothing_found(calendar, others - selection.cameras)
 
 

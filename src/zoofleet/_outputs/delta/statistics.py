@@ -52,7 +52,7 @@ class Statistics:
     def may_have(self, column: str, value: str) -> bool:
         """Return whether a string column may have a value. The empty string stands for null."""
         if not value:
-            return self._value("nullCount", column) != 0
+            return bool(self._value("nullCount", column) != 0)
         low, high = self.texts(column)
         return low <= value <= high and not self.is_null(column)
 

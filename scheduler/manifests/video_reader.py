@@ -14,6 +14,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._inputs.cursors import Cursor
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._inputs.videos import video_name
+from zoofleet._outputs.updates.footage import is_outside_range
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
 from zoofleet._values.recordings import TOLERANCE, check_clock, drift_warning, place, stated_overlap
@@ -311,14 +312,17 @@ class VideoReader(ManifestReader):
 
     async def _segments_of(self, video: _Video) -> AsyncGenerator[StagedItem]:
         await video.started
+        is_outside = is_outside_range(video.request.item.item_id, self._recording)
         if video.error is not None:
-            yield self._staged(video, *_failed(video, 0, video.error))
+            if not is_outside:
+                yield self._staged(video, *_failed(video, 0, video.error))
             return
         async with aclosing(self._cut(video)) as items:
             async for item_id, item in items:
                 if isinstance(item, vision_pb2.Item) and (warning := item.media[0].segment.warning):
                     self.choices.warn(f"{video.request.item.item_id}: {warning}")
-                yield self._staged(video, item_id, item)
+                if not (is_outside and span_of(item_id)[2] == 0):  # only an error has no frame
+                    yield self._staged(video, item_id, item)
 
     async def _next_row(self, rows: Any) -> ManifestItem | None:
         self._is_listing = True

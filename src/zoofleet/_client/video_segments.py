@@ -14,6 +14,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._client.items import Uri, item_ids, url_as_uri
 from zoofleet._client.skip_done import Skipper
 from zoofleet._media.sources import read_error
+from zoofleet._outputs.updates.footage import is_outside_range
 from zoofleet._outputs.updates.identity import needs_by_source
 from zoofleet._values.arguments import assign, require, several
 from zoofleet._values.recordings import (
@@ -160,7 +161,11 @@ class SegmentItems:
                     item.item_id, count = numbered(item.item_id, count), count + 1
                 yield item
         has_range = has_time_range(self._recording)
-        if has_range and len(self._cut) == len(self._files) > 0 and all(each.is_empty for each in self._cut.values()):
+        empty = (
+            self._cut[name].is_empty if name in self._cut else is_outside_range(name, self._recording)
+            for name in self._files
+        )
+        if has_range and self._files and all(empty):
             raise InvalidArgumentError(NO_FRAME_IN_RANGE)
 
     def _items(self, name: str, path: Path) -> Iterator[vision_pb2.Item]:
@@ -172,7 +177,8 @@ class SegmentItems:
                     yield item
         except (OSError, ValueError) as error:
             self._placements.setdefault(name, place(vision_pb2.Placement(), self._previous, self._recording))
-            yield failed_segment(name, end, error if isinstance(error, ZoofleetError) else read_error(path, error))
+            if end or not is_outside_range(name, self._recording):
+                yield failed_segment(name, end, error if isinstance(error, ZoofleetError) else read_error(path, error))
         if self._recording.joined and self._previous is not None:
             check_clock(name, self._placements[name], self._previous)
         self._previous = self._placements.get(name)

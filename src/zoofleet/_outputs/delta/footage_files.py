@@ -7,11 +7,9 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from zoofleet._outputs.delta.log import DataFile
+from zoofleet._outputs.updates.footage import MAX_FILE_SECONDS
 from zoofleet._values.layouts import CAMERA
 from zoofleet._values.video_names import camera_of
-
-MAX_FILE_SECONDS: Final = 24 * 3600
-"""How long after its start a video is assumed to have frames."""
 
 CLOCK_SECONDS: Final = 60
 """How long before the time in its name a video may have frames."""

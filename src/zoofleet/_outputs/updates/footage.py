@@ -16,11 +16,14 @@ from typing import Final
 
 from zoofleet._outputs.updates.identity import covers_content, without_columns
 from zoofleet._values.layouts import CAMERA
-from zoofleet._values.recordings import recording_digest
+from zoofleet._values.recordings import clock_limits, recording_digest
 from zoofleet._values.video_names import named_time, series_of
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 from zoofleet.v1.video_ranges_pb2 import Footage
+
+MAX_FILE_SECONDS: Final = 24 * 3600
+"""How long after its start a video is assumed to have frames."""
 
 _LOCAL_VERSION: Final = re.compile(r"(\d+)-\d+")
 
@@ -72,6 +75,13 @@ class Video:
 def is_recording(options: vision_pb2.Recording) -> bool:
     """Return whether a job's files are footage, whose rows outlive them."""
     return options.joined or bool(options.layout)
+
+
+def is_outside_range(name: str, options: vision_pb2.Recording) -> bool:
+    """Return whether a file's name rules out the time range, so that it is no error if the file cannot be read."""
+    since, until = clock_limits(options)
+    time = None if options.HasField("start_time") else named_time(name, options)
+    return time is not None and not since - MAX_FILE_SECONDS <= time < until
 
 
 def options_digest(task: vision_pb2.Task) -> str:

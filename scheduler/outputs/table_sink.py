@@ -73,7 +73,7 @@ class TableSink(Sink):
 
     def _publish(self, earlier: Sequence[PartEntry], staged: Sequence[PartEntry]) -> list[PartEntry]:
         target = self._table()
-        if not earlier:
+        if not earlier and not target.table.exists():  # otherwise `completed` has just checked it
             target.table.ensure()
         files = [
             DataFile(f"part-{self._job.job_id}-{entry['sha256'][:16]}.parquet", entry["bytes"], entry["result_count"])

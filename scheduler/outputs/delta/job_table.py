@@ -153,8 +153,6 @@ class JobTable:
             return Ending()
         if not parts:
             self.table.ensure()
-        if self.table.is_timed:
-            self._commit(f"zoofleet/{job_name(self._job.job_id)}/statistics", self.table.add_statistics)
         waiting = _uncommitted(parts)
         pruner = None if inventory is None else Pruner(self._job, inventory, inputs, self.table.folder)
 

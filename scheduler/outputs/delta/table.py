@@ -51,7 +51,6 @@ class Change:
         removed_rows: the rows that it replaces or removes.
         kept_rows: the job's results that it drops in favor of stored ones.
         is_forced: whether to commit it even if it has no files.
-        changes_rows: False if it only moves rows between files.
     """
 
     added: list[DataFile] = field(default_factory=list)
@@ -62,7 +61,6 @@ class Change:
     removed_rows: int = 0
     kept_rows: int = 0
     is_forced: bool = False
-    changes_rows: bool = True
 
     @property
     def replaced_rows(self) -> int:
@@ -173,20 +171,6 @@ class Table:
             self.folder.write(files[-1].name, data)
         return files
 
-    def add_statistics(self, snapshot: Snapshot, change: Change) -> None:
-        """Plan a commit that gives all data files statistics, and clusters the small ones that have a time.
-
-        Large files are those of a compaction, which would be undone every time if they were rewritten.
-        """
-        if not has_time(snapshot.schema):
-            return
-        change.changes_rows = False
-        files = [snapshot.measured(file) for file in snapshot.files if not file.statistics.is_complete]
-        for file in in_order(files):
-            is_kept = file.size >= LARGE_BYTES or file.statistics.is_null(TIME)
-            (change.added if is_kept else change.removed).append(file)
-        change.added += self.write_copy((rows for file in change.removed for rows in snapshot.batches(file)), change)
-
     def without(
         self,
         snapshot: Snapshot,
@@ -225,7 +209,7 @@ class Table:
     def commit(self, transaction: str, plan: Callable[[Snapshot, Change], None], time: int = 0) -> Change:
         """Commit a change once, however often this is called, and return it. A repeated call has only `pruned_rows`.
 
-        The table first gets the job's columns, in a commit of its own.
+        The table first gets the job's columns and any missing statistics, in commits of their own.
 
         Args:
             transaction: names the change.
@@ -241,7 +225,7 @@ class Table:
                 if transaction in snapshot.transactions:
                     return Change(pruned_rows=snapshot.transactions[transaction][0])
                 try:
-                    altered = self._altered(snapshot, change)
+                    altered = self._altered(snapshot, change) or self._with_statistics(snapshot, change)
                     if not altered:
                         plan(snapshot, change)
                 except ZoofleetError:
@@ -251,10 +235,7 @@ class Table:
                     self.delete(change.scratch)
                     return change
                 commit, *checkpoint = altered or snapshot.next_commit(
-                    change.added,
-                    change.removed,
-                    (transaction, change.pruned_rows, time),
-                    changes_rows=change.changes_rows,
+                    change.added, change.removed, (transaction, change.pruned_rows, time)
                 )
             if not self.folder.create(*commit):
                 self._report("conflict", change)
@@ -284,6 +265,20 @@ class Table:
                 "pass the fractions under another name"
             ) from None
         return snapshot.with_schema(schema, change.added)
+
+    def _with_statistics(self, snapshot: Snapshot, change: Change) -> list[tuple[str, bytes]]:
+        """Return the files of a version in which all data files of recordings have statistics; none if they do.
+
+        Small files are also clustered. Large ones are from a compaction, which this would otherwise undo every time.
+        """
+        lacking = [file for file in snapshot.files if self.is_timed and not file.statistics.is_complete]
+        if not (lacking and has_time(snapshot.schema)):
+            return []
+        for file in in_order(map(snapshot.measured, lacking)):
+            is_kept = file.size >= LARGE_BYTES or file.statistics.is_null(TIME)
+            (change.added if is_kept else change.removed).append(file)
+        change.added += self.write_copy((rows for file in change.removed for rows in snapshot.batches(file)), change)
+        return snapshot.with_same_rows(change.added, change.removed)
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete files that no version of the table needs, as far as possible."""

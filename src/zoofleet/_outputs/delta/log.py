@@ -6,6 +6,7 @@ and the caller's functions read and write the table, under their own rules and c
 
 from __future__ import annotations
 
+import io
 import json
 import math
 import re
@@ -314,29 +315,31 @@ class Snapshot:
                 yield rows if deleted is None else rows.filter(~deleted[start - size : start])
 
     def next_commit(
-        self,
-        added: Sequence[DataFile],
-        removed: Sequence[DataFile],
-        transaction: tuple[str, int, int],
-        *,
-        changes_rows: bool = True,
+        self, added: Sequence[DataFile], removed: Sequence[DataFile], transaction: tuple[str, int, int]
     ) -> list[tuple[str, bytes]]:
         """Return the files of the next version, by name and content, without writing them to the table.
 
         The first is the commit, which must not replace an existing file. A checkpoint may follow. `transaction` is
-        an application ID, with its number and time. Without `changes_rows`, readers of changes skip the commit.
+        an application ID, with its number and time.
         """
         from deltalake import CommitProperties, Transaction
-        from deltalake.transaction import RemoveAction
 
-        now = round(time.time() * 1000)
-        actions = _additions(added, changes_rows=changes_rows)
-        actions += [RemoveAction(file.name, changes_rows, now, file.size, {}) for file in removed]
         properties = CommitProperties(app_transactions=[Transaction(*transaction)])
         with damage("its log"):
             self._table.create_write_transaction(
-                actions, "append", self._table.schema(), commit_properties=properties, **_keeping_logs()
+                _actions(added, removed),
+                "append",
+                self._table.schema(),
+                commit_properties=properties,
+                **_keeping_logs(),
             )
+        return self._new_files()
+
+    def with_same_rows(self, added: Sequence[DataFile], removed: Sequence[DataFile]) -> list[tuple[str, bytes]]:
+        """Return a next version that only moves rows or updates statistics, as `next_commit` does."""
+        with damage("its log"):
+            actions = _actions(added, removed, changes_rows=False)
+            self._table.create_write_transaction(actions, "append", self._table.schema(), **_keeping_logs())
         return self._new_files()
 
     def with_columns(self, fields: Sequence[Any]) -> list[tuple[str, bytes]]:
@@ -351,26 +354,37 @@ class Snapshot:
     def with_schema(self, schema: Any, files: Sequence[DataFile]) -> list[tuple[str, bytes]]:
         """Return a next version that has another schema and only these files, as `next_commit` does."""
         with damage("its log"):
-            self._table.create_write_transaction(_additions(files), "overwrite", schema, **_keeping_logs())
+            self._table.create_write_transaction(_actions(files), "overwrite", schema, **_keeping_logs())
         return self._new_files()
 
     def _new_files(self) -> list[tuple[str, bytes]]:
-        names = [commit_name(self.version + 1)]
-        if (self._copy / checkpoint_name(self.version + 1)).exists():
-            names += [checkpoint_name(self.version + 1), LAST_CHECKPOINT]
-        return [(name, (self._copy / name).read_bytes()) for name in names]
+        commit, checkpoint = commit_name(self.version + 1), checkpoint_name(self.version + 1)
+        files = [(commit, (self._copy / commit).read_bytes())]
+        if (self._copy / checkpoint).exists():
+            data = _compressed(self._copy / checkpoint)
+            hint = json.loads((self._copy / LAST_CHECKPOINT).read_bytes()) | {"sizeInBytes": len(data)}
+            files += [(checkpoint, data), (LAST_CHECKPOINT, json.dumps(hint).encode())]
+        return files
 
 
-def _additions(files: Sequence[DataFile], *, changes_rows: bool = True) -> list[Any]:
-    from deltalake.transaction import AddAction
+def _compressed(checkpoint: Path) -> bytes:
+    """Return a checkpoint in a fraction of the size that `deltalake` gives it. Each job reads it several times."""
+    from pyarrow import parquet
 
-    now = round(time.time() * 1000)
-    return [
-        AddAction(
-            file.name, file.size, {}, now, changes_rows, file.statistics.text or json.dumps({"numRecords": file.rows})
-        )
-        for file in files
-    ]
+    buffer = io.BytesIO()
+    rows = parquet.ParquetFile(checkpoint).read(use_threads=False)
+    parquet.write_table(rows, buffer, compression="zstd", use_dictionary=False, store_schema=False)
+    return buffer.getvalue()
+
+
+def _actions(added: Sequence[DataFile], removed: Sequence[DataFile] = (), *, changes_rows: bool = True) -> list[Any]:
+    from deltalake.transaction import AddAction, RemoveAction
+
+    now, actions = round(time.time() * 1000), []
+    for file in added:
+        statistics = file.statistics.text or json.dumps({"numRecords": file.rows})
+        actions.append(AddAction(file.name, file.size, {}, now, changes_rows, statistics))
+    return [*actions, *(RemoveAction(file.name, changes_rows, now, file.size, {}) for file in removed)]
 
 
 def _keeping_logs() -> dict[str, Any]:

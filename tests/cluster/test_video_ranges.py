@@ -177,6 +177,7 @@ def test_nights_with_late_and_half_written_files_and_kills_equal_one_run(site, s
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 @reads_incomplete
+@pytest.mark.filterwarnings("ignore:the camera .* has footage of the same time")  # from a new model after a move
 def test_nights_with_expiry_moves_pruning_and_changes_keep_each_crossing_once(site, seed):
     chance, cameras = random.Random(seed), ("door", "yard")
     changes = ["move", "copy", "prune", "option", "add line", "other line", "model"]
@@ -383,20 +384,29 @@ def test_a_corrected_time_zone_replaces_the_rows_of_the_listed_files(site):
     assert (len(site.events()), len(site.rows())) == (count, 75)
 
 
-@pytest.mark.parametrize("layout", ["", "%Y%m%d-%H%M%S"])
-def test_an_empty_file_long_before_the_time_range_is_no_error(site, layout):
-    footage.write(site.archive / f"{time_of(50):%Y%m%d-%H%M%S}.mp4", range(50, 75))
-    (site.archive / f"{time_of(-30 * 86400 * RATE):%Y%m%d-%H%M%S}.mp4").touch()
-    job = site.run(layout=layout, since=time_of(0))
-    assert (job.state, job.error_count, len(site.rows())) == (JobState.SUCCEEDED, 0, 25)
+@pytest.mark.parametrize("joined", [False, True])
+def test_an_empty_file_long_before_the_time_range_is_no_error(site, joined):
+    paths = [footage.write(site.archive / f"{time_of(50):%Y%m%d-%H%M%S}.mp4", range(50, 75))]
+    paths.append(site.archive / f"{time_of(-30 * 86400 * RATE):%Y%m%d-%H%M%S}.mp4")
+    paths[-1].touch()
+    manifest = Manifest(f"{site.archive.as_uri()}/")
+    for out, source in (("ranges", manifest), ("uploads", Videos(paths))):
+        job = site.run(out, source=source, layout="", joined=joined, since=time_of(0))
+        assert (job.state, job.error_count, len(site.rows(out))) == (JobState.SUCCEEDED, 0, 25)
+    job = site.client.create_job(manifest, [replace(COUNT, recording=Recording(joined=joined, since=time_of(0)))])
+    assert [frame.time for frame in site.client.read_video_results(job.name)] == list(map(time_of, range(50, 75)))
 
 
-def test_a_night_opens_no_data_file_of_other_days_or_cameras(site):
+@pytest.mark.parametrize("compacts", [False, True])
+def test_a_night_opens_no_data_file_of_other_days_or_cameras(site, compacts):
     day = 86400 * RATE
     for number in range(5):
         paths = [record(site.archive, each, range(number * day, number * day + 25)) for each in ("door", "yard")]
     site.run()
     table = site.folder / "table"
+    if compacts:  # into one file without statistics, as earlier releases wrote them
+        DeltaTable(table).optimize.compact()
+        assert not site.run().warnings and not site.analyzed
     with duckdb.connect() as database:
         files = DeltaTable(table).file_uris()
         query = (

@@ -32,6 +32,10 @@ _GROWN_WARNING: Final = (
     "{!r} has changed, and may now have frames before the time range that no job has analyzed; to add them, pass an "
     "earlier --since"
 )
+_OTHER_FILE_WARNING: Final = (
+    "{!r} replaces the counts of {!r}, a different file with the same camera and time; if they are from different "
+    "sites, cancel the job and give each site its own table"
+)
 _SUPERSEDED_WARNING: Final = (
     "{!r} has changed, but was counted with an earlier model or options, so its rows stay; to count it again with the "
     "current ones, pass --since"
@@ -116,6 +120,7 @@ class CameraHistory:
         self._matcher, self._warn = matcher, warn
         self._entries = self._in_order(checkpoints)
         self.has_current = any(each.fit is Fit.CURRENT for each in checkpoints)
+        self._has_looked_for_other = False
         self._head: _Piece | None = None
         self._first = 0
         """The latest checkpoint that holds, and the place of the first file that runs after it."""
@@ -223,11 +228,21 @@ class CameraHistory:
         whole = [each for each in pieces if each.footage.placement.frame_count and each.footage.id]
         if file.size == 0 and any(each.checkpoint.fit is not Fit.OTHER_MODEL for each in whole):
             return True  # some recorders empty a file to delete it
+        if self._is_divided(file, pieces) and all(each.video.size in (None, file.size) for each in pieces):
+            return True  # it could only run again as a whole
         if not entry.is_superseded or not (whole or any(each.video.version == file.version for each in pieces)):
             return False
         if file.size is not None and all(each.video.size not in (None, file.size) for each in pieces):
             self._warn(_SUPERSEDED_WARNING.format(file.name))
         return True
+
+    def _is_divided(self, file: Video, pieces: Sequence[_Piece]) -> bool:
+        """Return whether a change was applied from within a file to its end, and must not reach its earlier rows."""
+        own = [each for each in pieces if each.is_current and each.footage.id and not each.checkpoint.is_incomplete]
+        if may_rewrite(self._options) or not own or own[-1].footage.until_seconds < math.inf:
+            return False
+        first = own[0].footage
+        return first.since_seconds > ROUNDING and self._table.has_frames_before(self._camera, first, file.name)
 
     def _note_rerun(self, file: ArchiveFile, pieces: Sequence[_Piece]) -> None:
         _, inside = self._split_by_range(pieces)
@@ -242,6 +257,11 @@ class CameraHistory:
             self._warn(
                 f"the counts of the {unnamed[0]} in the time range are deleted, because this job does not name it"
             )
+        other = next((each.video for each in inside if each.video.source != file.source), None)
+        if other is not None and not other.resembles(file) and not self._has_looked_for_other:
+            self._has_looked_for_other = True
+            if self._table.exists(other.source):
+                self._warn(_OTHER_FILE_WARNING.format(file.name, other.name))
         fits = {piece.checkpoint.fit for piece in inside}
         if Fit.CURRENT not in fits and (Fit.OTHER_OPTIONS in fits or (fits and not self.has_current)):
             self.recounted.append(file)

@@ -309,6 +309,14 @@ def test_a_renamed_camera_gets_a_warning(site):
     assert "the same footage" in warning and "/door/" in warning
 
 
+def test_another_file_with_the_same_camera_and_time_gets_a_warning(site):
+    at_borders(site, 1)
+    site.run()
+    site.archive = site.folder / "other-site"
+    record(site.archive, "door", range(15, 30))
+    assert "a different file" in site.run().warnings[0] and len(site.rows()) == 15
+
+
 def test_a_recount_between_expired_files_keeps_their_borders(site):
     paths = at_borders(site, 6)
     site.run()
@@ -333,8 +341,7 @@ def test_a_change_with_since_never_reaches_further_back(site, since):
     at_borders(site, 1, start=3)
     assert not site.run(tasks=[task]).warnings and len(site.analyzed) == 25
     site.move("disk2", copies=True)
-    if since == 65:  # a file that a change has divided can only run again as a whole
-        site.run(tasks=[task])
+    site.run(tasks=[task])
     assert site.events() == before
 
 

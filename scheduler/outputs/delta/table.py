@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -36,6 +37,9 @@ from zoofleet.scheduler.outputs.delta.rows import Mask
 from zoofleet.scheduler.outputs.folder import Folder
 
 _ATTEMPTS: Final = 10
+
+_RECENT_SECONDS: Final = 7 * 24 * 3600
+"""For how long a recorder is assumed to keep footage, whose rows every night then reads."""
 
 
 @dataclass(slots=True)
@@ -269,13 +273,16 @@ class Table:
     def _with_statistics(self, snapshot: Snapshot, change: Change) -> list[tuple[str, bytes]]:
         """Return the files of a version in which all data files of recordings have statistics; none if they do.
 
-        Small files are also clustered. Large ones are from a compaction, which this would otherwise undo every time.
+        It also clusters small files and those with recent footage, but leaves the rest of a compaction as it is.
         """
         lacking = [file for file in snapshot.files if self.is_timed and not file.statistics.is_complete]
         if not (lacking and has_time(snapshot.schema)):
             return []
-        for file in in_order(map(snapshot.measured, lacking)):
-            is_kept = file.size >= LARGE_BYTES or file.statistics.is_null(TIME)
+        files = in_order(map(snapshot.measured, lacking))
+        ends = [file.statistics.times[1] for file in files if not file.statistics.is_null(TIME)]
+        recent = min(max(ends, default=0), time.time()) - _RECENT_SECONDS
+        for file in files:
+            is_kept = file.statistics.is_null(TIME) or (file.size >= LARGE_BYTES and file.statistics.times[1] < recent)
             (change.added if is_kept else change.removed).append(file)
         change.added += self.write_copy((rows for file in change.removed for rows in snapshot.batches(file)), change)
         return snapshot.with_same_rows(change.added, change.removed)

@@ -49,6 +49,9 @@ MANIFEST: Final = "_manifest"
 """The table's own columns: a hash of the row's identity, and the job and manifest that last wrote the row."""
 
 _CHECKPOINT_INTERVAL: Final = 20
+_LARGE_COMMIT_BYTES: Final = 32 * 1024
+"""A larger commit gets a checkpoint at once, so that later jobs need not read it."""
+
 _OUTSIDE: Final = re.compile(r"^/|^[\w+.-]+:|(^|/)\.\.(/|$)")
 _PHYSICAL_NAME: Final = b"delta.columnMapping.physicalName"
 
@@ -358,8 +361,13 @@ class Snapshot:
         return self._new_files()
 
     def _new_files(self) -> list[tuple[str, bytes]]:
+        from deltalake import DeltaTable
+
         commit, checkpoint = commit_name(self.version + 1), checkpoint_name(self.version + 1)
         files = [(commit, (self._copy / commit).read_bytes())]
+        if len(files[0][1]) > _LARGE_COMMIT_BYTES and not (self._copy / checkpoint).exists():
+            with damage("its log"):
+                DeltaTable(self._copy).create_checkpoint()
         if (self._copy / checkpoint).exists():
             data = _compressed(self._copy / checkpoint)
             hint = json.loads((self._copy / LAST_CHECKPOINT).read_bytes()) | {"sizeInBytes": len(data)}

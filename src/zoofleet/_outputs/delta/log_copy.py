@@ -164,7 +164,8 @@ class LogCopy:
                 path.write_text("".join(f"{json.dumps(action)}\n" for action in actions))
             else:
                 self._rewrite(names, checkpoint_name(version))
-        self._commit(version)
+        # `deltalake` only needs this commit to exist, because the checkpoint has its actions.
+        (self._target / commit_name(version)).write_text('{"commitInfo": {}}\n')
         return True
 
     def _sidecar(self, action: Mapping[str, Any]) -> str:

@@ -161,7 +161,7 @@ class Cluster:
         if usage.is_complete and not given.bad:
             rows = zoofleet.read_output(output[1].removeprefix("--out="), columns=["error"])
             assert len(rows) == rows["error"].null_count == given.good, (len(rows), given.good)
-        shutil.rmtree(folder)
+        shutil.rmtree(folder, ignore_errors=True)  # a cancelled job may still write
         return usage
 
     def _watch(self, command: subprocess.Popen[bytes], given: Input, limit: float) -> Usage:

@@ -114,7 +114,7 @@ class StoredFootage:
     def around(self, camera: str, files: Sequence[Video], matcher: FootageMatcher, charge: Charge) -> list[Checkpoint]:
         """Return the checkpoints of a camera's files, those just before each, and the camera's latest."""
         starts = [file.time for file in files if file.time is not None]
-        wanted = FootageFiles(camera, self._options.layout, (file.name for file in files), starts)
+        wanted = FootageFiles(camera, self._options, (file.name for file in files), starts)
         # Otherwise, the names do not tell the times of the rows.
         is_selective = len(starts) == len(files) and not self._options.HasField("start_time")
         found: dict[str, Checkpoint] = {}
@@ -171,7 +171,7 @@ class StoredFootage:
     def has_frames_before(self, camera: str, footage: Footage, name: str) -> bool:
         """Return whether the job's models have rows of a file before some footage, under its stored or listed name."""
         names = [footage.video, name]
-        for file in filter(FootageFiles(camera, self._options.layout, names).may_be_named_in, self._files):
+        for file in filter(FootageFiles(camera, self._options, names).may_be_named_in, self._files):
             for rows in self._snapshot.batches(file, ("video", "pts", KEY)):
                 is_before = pc.less(rows["pts"], footage.since_seconds - ROUNDING)
                 keys = rows[KEY].filter(pc.and_(pc.is_in(rows["video"], pa.array(names)), is_before))

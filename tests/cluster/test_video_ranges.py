@@ -382,12 +382,15 @@ def test_counts_outlive_files_that_are_emptied_or_overwritten(site):
     assert site.events() == before
 
 
-def test_a_corrected_time_zone_replaces_the_rows_of_the_listed_files(site):
+@pytest.mark.parametrize(("zone", "moves"), [("Asia/Tokyo", False), ("Asia/Tokyo", True), ("America/New_York", True)])
+def test_a_corrected_time_zone_replaces_the_rows_of_the_listed_files(site, zone, moves):
     paths = at_borders(site, 3)
     site.run()
     count = len(site.events())
     paths[0].unlink()
-    site.run(time_zone="Asia/Tokyo")
+    if moves:
+        site.move("disk2")
+    site.run(time_zone=zone)
     assert (len(site.events()), len(site.rows())) == (count, 75)
 
 

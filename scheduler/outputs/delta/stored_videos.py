@@ -101,12 +101,12 @@ class StoredVideos:
         self.files = [file for file in snapshot.files if file in files]
 
     def _match(self, camera: str, staged: Mapping[str, End]) -> tuple[list[DataFile], set[DataFile]]:
-        layout, ends = self._options.layout, staged.values()
+        options, ends = self._options, staged.values()
         videos = list({end.video.source: end.video for end in ends}.values())
         keys = {(end.video.source, key[ITEM_DIGITS:]): key for key, end in staged.items()}
         starts = [time for end in ends for time in (end.video.time, end.start) if time is not None]
         names = {end.video.name for end in ends}
-        near = list(filter(FootageFiles(camera, layout, names, starts).may_be_in, self._snapshot.files))
+        near = list(filter(FootageFiles(camera, options, names, starts).may_be_in, self._snapshot.files))
         continued = {end.previous_id for end in ends} - {""}
         matcher = FootageMatcher(videos, self._options, self._manifest, self._exists, continued)
         candidates = []
@@ -128,7 +128,7 @@ class StoredVideos:
                 self.successes.update([] if end.is_error else [key])
                 names.add(end.video.name)
                 matching.add(file)
-        matching.update(filter(FootageFiles(camera, layout, names).may_be_named_in, self._snapshot.files))
+        matching.update(filter(FootageFiles(camera, options, names).may_be_named_in, self._snapshot.files))
         return near, matching
 
     def _ends(self, files: Sequence[DataFile]) -> Iterator[tuple[DataFile, End]]:

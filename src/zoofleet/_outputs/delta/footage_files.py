@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from zoofleet._outputs.delta.log import DataFile
 from zoofleet._outputs.updates.footage import MAX_FILE_SECONDS
 from zoofleet._values.layouts import CAMERA
-from zoofleet._values.video_names import camera_of
+from zoofleet._values.video_names import camera_of, named_time
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.v1 import vision_pb2
 
 CLOCK_SECONDS: Final = 60
 """How long before the time in its name a video may have frames."""
+
+_ZONE_SECONDS: Final = 26 * 3600
+"""The largest difference between two time zones."""
 
 
 class FootageFiles:
@@ -22,24 +28,40 @@ class FootageFiles:
 
     Args:
         camera: its name; empty if the layout has none.
-        layout: the job's layout.
+        options: the job's recording.
         names: the videos' names.
         starts: their times, in seconds since the epoch.
     """
 
-    def __init__(self, camera: str, layout: str, names: Iterable[str], starts: Iterable[float] = ()) -> None:
-        self._camera, self._layout = camera, layout
+    def __init__(
+        self, camera: str, options: vision_pb2.Recording, names: Iterable[str], starts: Iterable[float] = ()
+    ) -> None:
+        self._camera, self._options, self._layout = camera, options, options.layout
         self._names, self.starts = sorted(names), sorted(starts)
 
     def may_be_in(self, file: DataFile) -> bool:
         """Return whether a data file may have rows of one of the videos, under any name."""
         first, last = file.statistics.times
         is_near = _has_between(self.starts, first - MAX_FILE_SECONDS, last + CLOCK_SECONDS)
-        return self.may_be_named_in(file) or ((is_near or file.statistics.is_null("time")) and self._is_of_camera(file))
+        if is_near or file.statistics.is_null("time"):
+            return self._is_of_camera(file)
+        return self.may_be_named_in(file) or self._is_near_in_another_zone(file)
 
     def may_be_named_in(self, file: DataFile) -> bool:
         """Return whether a data file may have rows with one of the names."""
         return _has_between(self._names, *file.statistics.texts("video")) and self._is_of_camera(file)
+
+    def _is_near_in_another_zone(self, file: DataFile) -> bool:
+        """Return whether a data file's names have one of the times, although its rows do not."""
+        first, last = file.statistics.times
+        if not (_has_between(self.starts, first - _ZONE_SECONDS, last + _ZONE_SECONDS) and self._is_of_camera(file)):
+            return False
+        times = []
+        for name in file.statistics.texts("video"):
+            with suppress(InvalidArgumentError):
+                if (time := named_time(name, self._options)) is not None:
+                    times.append(time)
+        return bool(times) and _has_between(self.starts, min(times), max(times))
 
     def _is_of_camera(self, file: DataFile) -> bool:
         statistics = file.statistics

@@ -106,6 +106,13 @@ def test_the_models_of_one_job_stay_apart(tmp_path):
     assert sums(tmp_path) == {"door mid": (2, 59)}
 
 
+@pytest.mark.parametrize("camera", ["door", ""])
+def test_the_same_weights_under_two_names_count_once(tmp_path, camera):
+    own = rows(0, 60, camera=camera)
+    append(tmp_path, 1, own, [row | {"_key": f"{row['video']}{'alias':>8}"} for row in own])
+    assert sums(tmp_path) == {f"{camera} mid".strip(): (12, 59)}
+
+
 def test_a_moved_archive_is_the_same_camera(tmp_path):
     append(tmp_path, 1, rows(0, 90))
     append(tmp_path, 2, rows(30, 90, digest="threshold", folder="disk2"))

@@ -139,6 +139,8 @@ class _Scan:
         self._untimed = ""
         self._selection, self._known = selection, known
         self._series: dict[Series, int] = {}
+        self._names: dict[Series, str] = {}
+        """The end of the keys that count for a series. A job may have run the same weights under several names."""
         self._regions: dict[int, set[Region]] = defaultdict(set)
         self._kinds: dict[Kind, int] = {}
         self._items: set[tuple[str, int]] = set()
@@ -197,6 +199,8 @@ class _Scan:
         if not is_wanted.any():
             return
         rows = rows if is_wanted.all() else rows.filter(is_wanted)
+        if not (rows := self._under_one_name(rows)):
+            return
         # Texts repeat for the rows of a file, so they are looked at once per stretch of such rows.
         texts = {name: _texts(rows, name) for name in TEXTS}
         begins = _changes(*(_numbers(each.indices) for each in texts.values()))
@@ -228,6 +232,16 @@ class _Scan:
         self._add_runs(rows, keys, stretches, frames, times, texts["video"])
         self._add_regions(rows, series[stretches])
         self._add_events(rows["events"], series, stretches, times)
+
+    def _under_one_name(self, rows: pa.Table) -> pa.Table:
+        """Leave out the rows that repeat a series under another name of its model."""
+        texts = [_texts(rows, name) for name in (*_SERIES, "_key")]
+        keys = texts.pop()
+        names = pc.utf8_slice_codeunits(keys.dictionary, -_MODEL_DIGITS).dictionary_encode().take(keys.indices)
+        begins = _changes(*(_numbers(each.indices) for each in (*texts, names)))
+        found = zip(*(each.filter(begins).to_pylist() for each in (names, *texts)), strict=True)
+        is_first = np.array([self._names.setdefault(Series(*each), name) == name for name, *each in found])
+        return rows if is_first.all() else rows.filter(is_first[np.cumsum(begins) - 1])
 
     def _series_of(self, texts: Mapping[str, pa.Array], hashes: Integers) -> Integers:
         """Return the number of each stretch's series, given its hash. Note the videos of those without a camera."""

@@ -83,6 +83,18 @@ class _Entry:
         )
         return max(fits, default=None)
 
+    @property
+    def job_time(self) -> int:
+        """When the latest job that has stored it was created."""
+        return max((each.job_time for each, _ in self.stored), default=0)
+
+    def supersedes_until(self) -> float:
+        """Return the latest `job_time` of earlier files to which this one's options were not meant to apply.
+
+        A later recount could not reach an expired file, so its options do not tell that they were ever changed back.
+        """
+        return math.inf if isinstance(self.video, ArchiveFile) else self.job_time
+
     def pieces(self) -> list[_Piece]:
         """Return its parts in order. Of those with the same start, the best fit comes last."""
         found = [_Piece(Footage.FromString(each.footage[at]), each.videos[at], each) for each, at in self.stored]
@@ -130,11 +142,12 @@ class CameraHistory:
     @property
     def change_time(self) -> float | None:
         """The time of the first file with the job's options that follows one with others."""
-        has_other = False
+        other = None
         for entry in self._entries:
-            if entry.fit is Fit.CURRENT and has_other:
+            if entry.fit is Fit.CURRENT and other is not None and other.job_time <= entry.supersedes_until():
                 return entry.video.time
-            has_other |= entry.fit not in (None, Fit.CURRENT)
+            if entry.fit not in (None, Fit.CURRENT):
+                other = entry
         return None
 
     def resumptions(self, change_time: float) -> list[Resumption]:
@@ -185,11 +198,11 @@ class CameraHistory:
             return
         foreign = {each.id for entry in self._entries for each, _ in entry.stored if each.fit is not Fit.CURRENT}
         first = next((at for at, entry in enumerate(self._entries) if entry.fit is Fit.CURRENT), 0)
-        following = None
+        following, until = None, -math.inf
         for at, entry in reversed(list(enumerate(self._entries))):
             if entry.fit is Fit.CURRENT:
-                following = entry
-            elif entry.fit is not None and following is not None:
+                following, until = entry, max(until, entry.supersedes_until())
+            elif entry.fit is not None and following is not None and entry.job_time <= until:
                 # Two commands with different models may take turns. Then a late file is new to the second one.
                 took_over = any(each.is_current and each.footage.previous_id in foreign for each in following.pieces())
                 entry.is_superseded = entry.fit is Fit.OTHER_OPTIONS or at < first or took_over
@@ -263,8 +276,21 @@ class CameraHistory:
             if self._table.exists(other.source):
                 self._warn(_OTHER_FILE_WARNING.format(file.name, other.name))
         fits = {piece.checkpoint.fit for piece in inside}
-        if Fit.CURRENT not in fits and (Fit.OTHER_OPTIONS in fits or (fits and not self.has_current)):
+        is_changed = Fit.CURRENT not in fits and (Fit.OTHER_OPTIONS in fits or (fits and not self.has_current))
+        if is_changed or self._takes_back(pieces):
             self.recounted.append(file)
+
+    def _takes_back(self, pieces: Sequence[_Piece]) -> bool:
+        """Return whether a file must run again because reports show another model's later counts of it.
+
+        Without `since`, going back to a model looks like two commands that take turns.
+        """
+        if not may_rewrite(self._options):
+            return False
+        _, inside = self._split_by_range(pieces)
+        own = max((each.checkpoint.job_time for each in inside if each.is_current), default=math.inf)
+        others = (each for each in inside if each.checkpoint.fit is Fit.OTHER_MODEL)
+        return any(each.checkpoint.job_time > own and each.footage.placement.frame_count for each in others)
 
     def _start(self) -> _Piece | None:
         """Return the footage that the first file to run continues."""
@@ -306,12 +332,14 @@ class CameraHistory:
         for piece in before:
             if piece.is_current or piece.checkpoint.fit is Fit.OTHER_OPTIONS or not self.has_current:
                 self._accept(piece, place)
-        if not own:
+        if not own or self._takes_back(pieces):
             if any(piece.footage.since_seconds < self._since_in(piece) - ROUNDING for piece in inside):
                 # Tracks from before the file would cross lines again on their way to the start of the range.
                 self._head, self._first = None, place
             return False
         has_others = any(piece.footage.id and not piece.is_current for piece in pieces)
+        if has_others and inside and inside[0].footage.since_seconds > ROUNDING and not inside[0].footage.previous_id:
+            self._ids.clear()  # it was taken back from within the file, with new tracks
         current = [
             each.footage for each in own if each.footage.version == file.version and not each.checkpoint.is_incomplete
         ]

@@ -21,7 +21,7 @@ from pyarrow import compute as pc
 
 from zoofleet._outputs.delta.data_files import model_part
 from zoofleet._outputs.delta.footage_files import CLOCK_SECONDS, FootageFiles
-from zoofleet._outputs.delta.log import CHECKPOINT, KEY, MANIFEST, DataFile, Snapshot
+from zoofleet._outputs.delta.log import CHECKPOINT, JOB, KEY, MANIFEST, DataFile, Snapshot
 from zoofleet._outputs.delta.statistics import has_time
 from zoofleet._outputs.guard import Charge
 from zoofleet._outputs.updates.footage import FootageMatcher, Video, options_digest
@@ -67,6 +67,7 @@ class Checkpoint:
         id: that of the last footage.
         videos: the files that it covers.
         footage: their parts, serialized, which takes a fraction of the memory.
+        job_time: when the job was created; 0 if that is unknown.
         states: by the place of a task.
         fit: `CURRENT` only if it is so for all tasks.
         unnamed: the lines and zones that the job's models have counted here, and that the job does not name.
@@ -76,6 +77,7 @@ class Checkpoint:
     videos: list[Video]
     footage: list[bytes]
     manifest: str
+    job_time: int
     states: dict[int, _State] = field(default_factory=dict)
     fit: Fit = Fit.OTHER_MODEL
     unnamed: frozenset[str] = frozenset()
@@ -87,6 +89,7 @@ class _Row(NamedTuple):
     model: str
     manifest: str
     camera: str
+    job: str
 
 
 class StoredFootage:
@@ -102,6 +105,7 @@ class StoredFootage:
         self._snapshot, self._spec, self.exists = snapshot, spec, exists
         self._options = spec.tasks[0].video.recording
         self._files = list(map(snapshot.measured, snapshot.files)) if has_time(snapshot.schema) else snapshot.files
+        self._job_times = snapshot.job_times()
         self._places = {model_part(model_name_of(task)): place for place, task in enumerate(spec.tasks)}
         self._digests = list(map(recording_digest, spec.tasks))
         self._options_digests = list(map(options_digest, spec.tasks))
@@ -201,7 +205,8 @@ class StoredFootage:
             if last.id not in found:
                 videos = [self._video(each, files, matcher) for each in row.stored.footage]
                 serialized = [each.SerializeToString() for each in row.stored.footage]
-                new.append(found.setdefault(last.id, Checkpoint(last.id, videos, serialized, row.manifest)))
+                found[last.id] = Checkpoint(last.id, videos, serialized, row.manifest, self._job_times.get(row.job, 0))
+                new.append(found[last.id])
                 matcher.learn(videos[-1], row.manifest)
             checkpoint = found[last.id]
             for place, fit in fits.items():
@@ -246,13 +251,14 @@ class StoredFootage:
         return Video.stored(footage.video, footage.source, footage.version, footage, self._options)
 
     def _read(self, file: DataFile) -> Iterator[_Row]:
-        columns = [name for name in (CHECKPOINT, KEY, MANIFEST, "camera") if name in self._snapshot.stored]
+        columns = [name for name in (CHECKPOINT, KEY, MANIFEST, JOB, "camera") if name in self._snapshot.stored]
         for rows in self._snapshot.batches(file, columns):
             progress()
             for row in rows.filter(rows[CHECKPOINT].is_valid()).to_pylist():
                 with suppress(DecodeError):  # then its file runs again
                     if (stored := RecordingCheckpoint.FromString(row[CHECKPOINT])).footage:
-                        yield _Row(stored, (row[KEY] or "")[ITEM_DIGITS:], row[MANIFEST] or "", row.get("camera") or "")
+                        texts = (row.get(name) or "" for name in (MANIFEST, "camera", JOB))
+                        yield _Row(stored, (row[KEY] or "")[ITEM_DIGITS:], *texts)
 
 
 def _far_from_listed(

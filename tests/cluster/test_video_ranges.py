@@ -330,6 +330,33 @@ def test_a_recount_between_expired_files_keeps_their_borders(site):
     assert not site.run(tasks=[task]).warnings and not site.analyzed
 
 
+def test_going_back_to_earlier_options_recounts_the_files_between_expired_ones(site):
+    paths = at_borders(site, 4)
+    site.run()
+    before = site.events(name="mid")
+    for path in paths[1::2]:
+        path.unlink()
+    site.run(tasks=[replace(COUNT, lines=[Line.parse("mid=0.5,0.01,0.5,0")])])
+    assert site.events(name="mid") != before
+    assert "counts 2 of the table's files again" in site.run().warnings[0]
+    assert site.events(name="mid") == before
+    assert not site.run().warnings and not site.analyzed
+
+
+@pytest.mark.parametrize("since", [40, 50])
+def test_going_back_to_an_earlier_model_with_since_restores_its_counts(site, since):
+    at_borders(site, 4)
+    site.run()
+    before = reported(site.folder / "table")
+    other = replace(COUNT, task=Detect(OTHER_DETECTOR), lines=[Line.parse("mid=0.5,0.01,0.5,0")])
+    site.run(tasks=[other], since=time_of(since))
+    assert reported(site.folder / "table") < before
+    assert "counts 3 of the table's files again" in site.run(since=time_of(since)).warnings[0]
+    assert reported(site.folder / "table") == before
+    for limits in ({"since": time_of(since)}, {}):
+        assert not site.run(**limits).warnings and not site.analyzed
+
+
 @pytest.mark.parametrize("since", [65, 75])
 def test_a_change_with_since_never_reaches_further_back(site, since):
     at_borders(site, 3)

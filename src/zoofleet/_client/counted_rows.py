@@ -78,10 +78,7 @@ class _TableRows:
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         self._skipped: list[DataFile | _RowGroup] = []
-        self.job_times: dict[str, int] = {}
-        for name, (_, time) in snapshot.transactions.items():  # such as zoofleet/jobs/ID/end
-            job = "/".join(name.split("/")[1:3])
-            self.job_times[job] = min(time, self.job_times.get(job, time))
+        self.job_times = snapshot.job_times()
 
     def divide(self, selection: Selection) -> Iterable[Selection]:
         cameras = set()

@@ -262,6 +262,14 @@ class Snapshot:
         """Raise FailedPreconditionError if Zoofleet cannot update the table."""
         check_writable(self._table, has_vectors=bool(self.vectors))
 
+    def job_times(self) -> dict[str, int]:
+        """Return the creation times of the jobs that have written to the table, as far as its log has them."""
+        times: dict[str, int] = {}
+        for name, (_, created) in self.transactions.items():  # such as zoofleet/jobs/ID/end
+            job = "/".join(name.split("/")[1:3])
+            times[job] = min(created, times.get(job, created))
+        return times
+
     def deleted(self, file: DataFile) -> Any:
         """Return which rows of a data file its deletion vector removes, shape (rows,); None if it has none."""
         if (vector := self.vectors.get(file.name)) is None:

@@ -32,6 +32,10 @@ _GROWN_WARNING: Final = (
     "{!r} has changed, and may now have frames before the time range that no job has analyzed; to add them, pass an "
     "earlier --since"
 )
+_CUT_WARNING: Final = (
+    "--since lies within {!r}, which is counted again from there without its tracks, so a crossing can be missed and a "
+    "visit counted twice; pass a --since before the start of that file"
+)
 _OTHER_FILE_WARNING: Final = (
     "{!r} replaces the counts of {!r}, a different file with the same camera and time; if they are from different "
     "sites, cancel the job and give each site its own table"
@@ -279,6 +283,8 @@ class CameraHistory:
         is_changed = Fit.CURRENT not in fits and (Fit.OTHER_OPTIONS in fits or (fits and not self.has_current))
         if is_changed or self._takes_back(pieces):
             self.recounted.append(file)
+        elif any(each.is_current and each.footage.since_seconds < self._since_in(each) - ROUNDING for each in inside):
+            self._warn(_CUT_WARNING.format(file.name))
 
     def _takes_back(self, pieces: Sequence[_Piece]) -> bool:
         """Return whether a file must run again because reports show another model's later counts of it.

@@ -514,6 +514,16 @@ def test_names_decide_an_overlap_with_a_deleted_file(site):
     assert [row["time"] for row in site.rows()] == list(map(time_of, range(25)))
 
 
+def test_a_since_within_a_half_counted_file_gets_a_warning_whose_remedy_works(site):
+    record(site.archive, "door", range(50))
+    record(site.archive, "door", range(50, 150))
+    site.run(until=time_of(120))
+    (warning,) = site.run(since=time_of(90)).warnings
+    assert "--since lies within" in warning
+    assert not site.run(since=time_of(45)).warnings
+    assert site.counted() == site.uncut(range(150))
+
+
 def test_a_file_that_grew_before_the_time_range_is_reported(site):
     record(site.archive, "door", range(10))
     site.run(until=time_of(20))

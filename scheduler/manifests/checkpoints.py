@@ -32,9 +32,8 @@ _GROWN_WARNING: Final = (
     "{!r} has changed, and may now have frames before the time range that no job has analyzed; to add them, pass an "
     "earlier --since"
 )
-_CUT_WARNING: Final = (
-    "--since lies within {!r}, which is counted again from there without its tracks, so a crossing can be missed and a "
-    "visit counted twice; pass a --since before the start of that file"
+_SHRUNK_WARNING: Final = (
+    "{!r} is smaller than when it was counted, so its rows stay; to count what is left of it instead, pass --since"
 )
 _OTHER_FILE_WARNING: Final = (
     "{!r} replaces the counts of {!r}, a different file with the same camera and time; if they are from different "
@@ -161,7 +160,8 @@ class CameraHistory:
             change_time: when the job's options began to apply to other cameras, in case this one had no footage since.
 
         Raises:
-            FailedPreconditionError: the job would delete the counts of a line or zone, and has no `since`.
+            FailedPreconditionError: the job would delete the counts of a line or zone and has no `since`, or its
+                `since` would cut stored tracks.
         """
         if not may_rewrite(self._options):
             self._mark_superseded(change_time)
@@ -245,6 +245,11 @@ class CameraHistory:
         whole = [each for each in pieces if each.footage.placement.frame_count and each.footage.id]
         if file.size == 0 and any(each.checkpoint.fit is not Fit.OTHER_MODEL for each in whole):
             return True  # some recorders empty a file to delete it
+        if self._has_shrunk(file, whole) and not may_rewrite(self._options):
+            self._warn(_SHRUNK_WARNING.format(file.name))
+            return True
+        if self._is_cut(pieces) and self._is_touched(file, whole):
+            return True  # its tracks at `since` are not stored
         if self._is_divided(file, pieces) and all(each.video.size in (None, file.size) for each in pieces):
             return True  # it could only run again as a whole
         if not entry.is_superseded or not (whole or any(each.video.version == file.version for each in pieces)):
@@ -252,6 +257,23 @@ class CameraHistory:
         if file.size is not None and all(each.video.size not in (None, file.size) for each in pieces):
             self._warn(_SUPERSEDED_WARNING.format(file.name))
         return True
+
+    @staticmethod
+    def _has_shrunk(file: Video, whole: Sequence[_Piece]) -> bool:
+        """Return whether a file may have lost footage of which the job's models have rows."""
+        own = [each.video for each in whole if each.checkpoint.fit is not Fit.OTHER_MODEL]
+        return any(each.source == file.source and (file.size or math.inf) < (each.size or 0) for each in own)
+
+    def _is_touched(self, file: Video, whole: Sequence[_Piece]) -> bool:
+        """Return whether a file was counted to its end with the job's options, and has a new version of equal size."""
+        is_counted = all(each.is_current and not each.checkpoint.is_incomplete for each in whole)
+        is_same = all(each.video.resembles(file) and each.video.version != file.version for each in whole)
+        return is_counted and is_same and any(each.footage.until_seconds == math.inf for each in whole)
+
+    def _is_cut(self, pieces: Sequence[_Piece]) -> bool:
+        """Return whether `since` lies within footage that has the job's options."""
+        _, inside = self._split_by_range(pieces)
+        return any(each.is_current and each.footage.since_seconds < self._since_in(each) - ROUNDING for each in inside)
 
     def _is_divided(self, file: Video, pieces: Sequence[_Piece]) -> bool:
         """Return whether a change was applied from within a file to its end, and must not reach its earlier rows."""
@@ -283,8 +305,11 @@ class CameraHistory:
         is_changed = Fit.CURRENT not in fits and (Fit.OTHER_OPTIONS in fits or (fits and not self.has_current))
         if is_changed or self._takes_back(pieces):
             self.recounted.append(file)
-        elif any(each.is_current and each.footage.since_seconds < self._since_in(each) - ROUNDING for each in inside):
-            self._warn(_CUT_WARNING.format(file.name))
+        elif self._table.counts_regions and self._is_cut(pieces):
+            raise FailedPreconditionError(
+                f"--since lies within {file.name!r}, which would be counted again from there without its tracks, so a "
+                "crossing could be lost; omit --since, or pass a time before the start of that file"
+            )
 
     def _takes_back(self, pieces: Sequence[_Piece]) -> bool:
         """Return whether a file must run again because reports show another model's later counts of it.

@@ -111,6 +111,11 @@ class StoredFootage:
         self._options_digests = list(map(options_digest, spec.tasks))
         self._regions = [task_regions(task.video) for task in spec.tasks]
 
+    @property
+    def counts_regions(self) -> bool:
+        """Whether the job has lines or zones."""
+        return any(self._regions)
+
     def matcher(self, files: Sequence[Video]) -> FootageMatcher:
         """Return a new one for a camera's files."""
         return FootageMatcher(files, self._options, uri_name(self._spec.manifest_uri), self.exists)

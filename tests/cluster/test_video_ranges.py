@@ -404,7 +404,7 @@ def test_counts_outlive_files_that_are_emptied_or_overwritten(site):
     site.run()
     before = site.events()
     paths[0].write_bytes(b"")
-    paths[2].write_bytes(b"not a video")
+    paths[2].write_bytes(b"not a video" * paths[2].stat().st_size)
     assert site.run().error_count == 1
     assert site.events() == before
 
@@ -514,14 +514,34 @@ def test_names_decide_an_overlap_with_a_deleted_file(site):
     assert [row["time"] for row in site.rows()] == list(map(time_of, range(25)))
 
 
-def test_a_since_within_a_half_counted_file_gets_a_warning_whose_remedy_works(site):
+@reads_incomplete
+def test_a_since_within_a_half_counted_file_is_refused_with_a_remedy_that_works(site):
     record(site.archive, "door", range(50))
     record(site.archive, "door", range(50, 150))
     site.run(until=time_of(120))
-    (warning,) = site.run(since=time_of(90)).warnings
-    assert "--since lies within" in warning
+    assert "--since lies within" in str(site.run(since=time_of(90)).error)
     assert not site.run(since=time_of(45)).warnings
     assert site.counted() == site.uncut(range(150))
+
+
+def test_a_since_within_a_copied_file_keeps_its_counts(site):
+    in_files(site, "door", 3)
+    site.run()
+    site.move("disk2", copies=True)
+    assert not site.run(since=time_of(65)).warnings
+    assert len(site.analyzed) == 50
+    assert site.counted() == site.uncut(range(150))
+
+
+def test_counts_outlive_a_file_that_is_truncated(site):
+    path = record(site.archive, "door", range(150), 0, ".ts")
+    site.run()
+    before = site.events()
+    path.write_bytes(path.read_bytes()[: path.stat().st_size // 376 * 188])
+    assert "is smaller than when it was counted" in site.run().warnings[0]
+    assert site.events() == before and not site.analyzed
+    site.run(since=time_of(0))
+    assert 0 < len(site.events()) < len(before)
 
 
 def test_a_file_that_grew_before_the_time_range_is_reported(site):

@@ -33,7 +33,7 @@ _LINK_OPTIONS: Final = (
     # A fixed window instead of a growing one. grpc.aio holds the GIL while it writes what the window admits, and
     # gRPC's own threads send the rest of a large message.
     ("grpc.http2.bdp_probe", 0),
-    ("grpc.http2.lookahead_bytes", 256 * 1024),
+    ("grpc.http2.lookahead_bytes", 128 * 1024),
     ("grpc.http2.max_frame_size", 1024 * 1024),
 )
 

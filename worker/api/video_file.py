@@ -21,7 +21,7 @@ from zoofleet._media.video.cutting import VideoIndex
 from zoofleet._media.video.repeats import SIDE
 from zoofleet._storage.calls import Call
 from zoofleet._wire.packets import needed_packets
-from zoofleet.errors import DataLossError, InternalError, InvalidArgumentError, ZoofleetError
+from zoofleet.errors import InternalError, InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import video_ranges_pb2, vision_pb2
 from zoofleet.worker.api.job_files import JobFiles
 from zoofleet.worker.config import WorkerConfig
@@ -132,7 +132,8 @@ class VideoFiles:
         runs = [
             range(each.first_packet, each.first_packet + len(each.item.media[0].segment.packets)) for each in outlines
         ]
-        work = functools.partial(send_packets, runs=runs, seek_point=list(outlines[0].seek_point))
+        sizes = [each.packet_bytes for each in outlines]
+        work = functools.partial(send_packets, runs=runs, sizes=sizes, seek_point=list(outlines[0].seek_point))
         async with aclosing(self._messages(item, work)) as messages:
             for outline in outlines:
                 yield _with_packets(outline, await anext(messages))
@@ -156,8 +157,6 @@ class VideoFiles:
 
 def _with_packets(outline: video_ranges_pb2.SpanSegment, message: bytes) -> vision_pb2.Item:
     packets = vision_pb2.VideoSegment.FromString(message).packets
-    if sum(len(packet.data) for packet in packets) != outline.packet_bytes:
-        raise DataLossError("the video has changed since it was indexed")
     item = vision_pb2.Item()
     item.CopyFrom(outline.item)
     segment = item.media[0].segment

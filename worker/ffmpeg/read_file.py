@@ -13,6 +13,7 @@ import numpy as np
 from zoofleet._media.video.cutting import VideoIndex, read_index, read_packets
 from zoofleet._media.video.repeats import read_edge
 from zoofleet._media.video.segments import Codec
+from zoofleet.errors import DataLossError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.ffmpeg.cut import open_source
 from zoofleet.worker.ffmpeg.decode_file import Output
@@ -64,10 +65,18 @@ def send_packets(
     size: int | None,
     stream: int | None,
     runs: Sequence[range],
+    sizes: Sequence[int],
     seek_point: Sequence[int],
 ) -> dict[str, Any]:
-    """Send each run that `read_packets` yields as a `VideoSegment` with only its packets."""
-    for packets in read_packets(open_source(source, output, size), runs, seek_point, stream, output.go_on):
+    """Send each run that `read_packets` yields as a `VideoSegment` with only its packets.
+
+    Raises:
+        DataLossError: a run's packets do not have the bytes that `sizes` gives.
+    """
+    found = read_packets(open_source(source, output, size), runs, seek_point, stream, output.go_on)
+    for packets, expected in zip(found, sizes, strict=False):
+        if sum(len(packet.data) for packet in packets) != expected:
+            raise DataLossError("the video has changed since it was indexed")
         segment = vision_pb2.VideoSegment()
         for packet in packets:
             segment.packets.add(data=packet.data, pts=packet.pts, dts=packet.dts)

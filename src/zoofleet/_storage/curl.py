@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import selectors
 import time
 from collections.abc import Callable
 from typing import Any, Final
 
 import pycurl
 
+from zoofleet._storage.sockets import Sockets
 from zoofleet._storage.steps import ConnectError, Options, Request, Response, Sink
 
 __all__ = ["Curl", "Transfer"]
@@ -42,20 +42,7 @@ _NOT_CONNECTED: Final = frozenset(
     }
 )
 
-_EVENTS: Final = {
-    pycurl.POLL_IN: selectors.EVENT_READ,
-    pycurl.POLL_OUT: selectors.EVENT_WRITE,
-    pycurl.POLL_INOUT: selectors.EVENT_READ | selectors.EVENT_WRITE,
-}
-_READY: Final = {
-    selectors.EVENT_READ: pycurl.CSELECT_IN,
-    selectors.EVENT_WRITE: pycurl.CSELECT_OUT,
-    selectors.EVENT_READ | selectors.EVENT_WRITE: pycurl.CSELECT_IN | pycurl.CSELECT_OUT,
-}
 _ABORT: Final = -1
-
-_Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
-"""Each request registers its socket and removes it. Unlike epoll, poll needs no system call for that."""
 
 
 class Transfer:
@@ -142,13 +129,13 @@ class Curl:
     """
 
     def __init__(self, connections: int, wake_fd: int | None = None) -> None:
-        self._selector = _Selector()
+        self._sockets = Sockets()
         self._wake_fd = wake_fd
         if wake_fd is not None:
-            self._selector.register(wake_fd, selectors.EVENT_READ)
+            self._sockets.watch(pycurl.POLL_IN, wake_fd)
         self._multi = pycurl.CurlMulti()
         self._multi.setopt(pycurl.M_MAXCONNECTS, connections)
-        self._multi.setopt(pycurl.M_SOCKETFUNCTION, _watcher(self._selector))
+        self._multi.setopt(pycurl.M_SOCKETFUNCTION, self._sockets.watch)
         self._transfers: dict[pycurl.Curl, Transfer] = {}
         self._idle: list[tuple[pycurl.Curl, Options]] = []
         self._next_sweep = 0.0
@@ -181,9 +168,9 @@ class Curl:
         if self._transfers:
             due = self._multi.timeout()
             seconds = min(seconds, _SWEEP_SECONDS, seconds if due < 0 else due / 1000)
-        for key, events in self._selector.select(seconds):
-            if key.fd != self._wake_fd:
-                self._multi.socket_action(key.fd, _READY[events])
+        for descriptor, events in self._sockets.wait(seconds):
+            if descriptor != self._wake_fd:
+                self._multi.socket_action(descriptor, events)
         if self._multi.timeout() == 0:
             self._multi.socket_action(pycurl.SOCKET_TIMEOUT, 0)
         _, succeeded, failed = self._multi.info_read()
@@ -202,21 +189,8 @@ class Curl:
         for transfer in list(self._transfers.values()):
             self.abort(transfer)
         self._multi.close()
-        self._selector.close()
 
     def _end(self, transfer: Transfer, code: int, message: str) -> None:
         outcome = transfer.outcome(code, message)
         self.abort(transfer)
         transfer.on_end(outcome)
-
-
-def _watcher(selector: selectors.BaseSelector) -> Callable[[int, int, Any, Any], None]:
-    """Return libcurl's socket callback."""
-
-    def watch(what: int, descriptor: int, _multi: Any, _data: Any) -> None:
-        if descriptor in (selector.get_map() or ()):
-            selector.unregister(descriptor)
-        if events := _EVENTS.get(what):
-            selector.register(descriptor, events)
-
-    return watch

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from typing import cast
+from typing import Final, cast
 
 from zoofleet._outputs.parts import file_path, frame_name
 from zoofleet._outputs.records import attachment_name
@@ -27,6 +27,8 @@ from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.runtime.cache.model_cache import Residency
+
+_PACKET_FRAMING_BYTES: Final = 40
 
 
 class Analysis:
@@ -112,18 +114,23 @@ class Analysis:
                         item = await anext(segments)
                     except ZoofleetError as error:
                         failure = error
-                size = item.ByteSize()
+                size = _max_size(outline)
+                if size > limit:  # measuring it takes as long as serializing it
+                    size = item.ByteSize()
                 yield item, item_too_large(size, limit) if size > limit else failure
 
-    def _sender(self, number: int, place: int, item: vision_pb2.Item) -> FileSender | None:
+    def _sender(self, number: int, place: int, task: VisionTask, item: vision_pb2.Item) -> FileSender | None:
         request, job = self._request, self._request.job
         if not (request.accepts_attachments and job.tasks[place].HasField("estimate_flow")):
             return None
         unique, video = f"{request.stage}-0-{number * len(job.tasks) + place}", span_of(item.item_id)[0]
 
+        example = vision_pb2.Result(flow=vision_pb2.Flow(encoding=task.message.estimate_flow.flow_encoding))
+        _, pattern = cast("tuple[str, str]", attachment_name(example))
+        is_table = job.output.format == jobs_pb2.Output.FORMAT_DELTA
+
         def path_of(frame: vision_pb2.Result) -> str:
-            _, pattern = cast("tuple[str, str]", attachment_name(frame))
-            crc32 = frame.attachment.crc32 if job.output.format == jobs_pb2.Output.FORMAT_DELTA else None
+            crc32 = frame.attachment.crc32 if is_table else None
             return file_path(pattern, unique, frame_name(video, int(frame.item_id)), crc32)
 
         return FileSender(self._outbox, path_of)
@@ -139,7 +146,8 @@ class Analysis:
     ) -> None:
         try:
             if failure is None:
-                result = await self._segments.run(task, item.item_id, item, deadline, self._sender(number, place, item))
+                sender = self._sender(number, place, task, item)
+                result = await self._segments.run(task, item.item_id, item, deadline, sender)
         except ZoofleetError as error:
             failure = error
         except Exception:  # noqa: BLE001 - one segment must not end the others
@@ -158,6 +166,12 @@ class Analysis:
             result.source.CopyFrom(item.source)
             mark_last_result(result.source, message)
         self._results[number, place] = result.SerializeToString()
+
+
+def _max_size(outline: video_ranges_pb2.SpanSegment) -> int:
+    """Return an upper bound for the bytes of a segment's item with its packets."""
+    packet_count = len(outline.item.media[0].segment.packets)
+    return outline.item.ByteSize() + outline.packet_bytes + _PACKET_FRAMING_BYTES * (packet_count + 1)
 
 
 def _is_read(outline: video_ranges_pb2.SpanSegment) -> bool:

@@ -20,7 +20,6 @@ import numpy.typing as npt
 from zoofleet._media.video.cutting import VideoIndex
 from zoofleet._media.video.repeats import SIDE
 from zoofleet._storage.calls import Call
-from zoofleet._wire.packets import needed_packets
 from zoofleet.errors import InternalError, InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import video_ranges_pb2, vision_pb2
 from zoofleet.worker.api.job_files import JobFiles
@@ -125,18 +124,18 @@ class VideoFiles:
         data = await self._message(item, functools.partial(send_edge, overlap=overlap, at_end=at_end))
         return np.frombuffer(data, np.uint8).reshape(-1, SIDE, SIDE)
 
-    async def segments(
+    async def packets(
         self, item: vision_pb2.Item, outlines: Sequence[video_ranges_pb2.SpanSegment]
-    ) -> AsyncGenerator[vision_pb2.Item]:
-        """Yield consecutive segments of a video with their packets. Raises DataLossError if these have changed."""
+    ) -> AsyncGenerator[bytes]:
+        """Yield the packets of consecutive segments for `add_packets`. Raises DataLossError if they have changed."""
         runs = [
             range(each.first_packet, each.first_packet + len(each.item.media[0].segment.packets)) for each in outlines
         ]
         sizes = [each.packet_bytes for each in outlines]
         work = functools.partial(send_packets, runs=runs, sizes=sizes, seek_point=list(outlines[0].seek_point))
         async with aclosing(self._messages(item, work)) as messages:
-            for outline in outlines:
-                yield _with_packets(outline, await anext(messages))
+            for _ in outlines:
+                yield await anext(messages)
 
     async def _message(self, item: vision_pb2.Item, work: _Work) -> bytes:
         work = functools.partial(work, max_pixels=self.config.resolved_frame_pixels())
@@ -153,14 +152,3 @@ class VideoFiles:
             finally:
                 await asyncio.shield(messages.close())
         raise InternalError("the video decoder ended early")
-
-
-def _with_packets(outline: video_ranges_pb2.SpanSegment, message: bytes) -> vision_pb2.Item:
-    packets = vision_pb2.VideoSegment.FromString(message).packets
-    item = vision_pb2.Item()
-    item.CopyFrom(outline.item)
-    segment = item.media[0].segment
-    runs = [each for taken in segment.taken for each in needed_packets(segment, taken.frames)]
-    for position in set().union(*runs):
-        segment.packets[position].MergeFrom(packets[position])
-    return item

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
+from zoofleet._media.buffers import joined
 from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLargeError
@@ -63,6 +64,7 @@ class Segments:
         item: vision_pb2.Item,
         deadline: int | None,
         sender: FileSender | None = None,
+        packets: bytes = b"",
     ) -> vision_pb2.Result:
         """Run a task on the frames that it takes of a segment, and return one result for all of them.
 
@@ -72,6 +74,7 @@ class Segments:
             item: has the segment.
             deadline: the time after which no further frame runs, in milliseconds since the epoch; None for never.
             sender: may replace a frame's flow or label map by an attachment, as soon as it is ready.
+            packets: what `add_packets` takes, if the segment is an outline. Only the decoder parses them.
 
         Raises:
             InvalidArgumentError: the item has no segment, or one that does not fit the task.
@@ -87,14 +90,17 @@ class Segments:
         options = task.message.video
         taken = _taken_of(segment, options)
         decode = functools.partial(
-            decode_segment, options=options.SerializeToString(), max_pixels=self._config.resolved_frame_pixels()
+            decode_segment,
+            options=options.SerializeToString(),
+            max_pixels=self._config.resolved_frame_pixels(),
+            packet_bytes=len(packets),
         )
         state = task_state(task, options)
         framing = await framing_for([state], self._residency)
         results, missing_count = vision_pb2.SegmentResults(), 0
         if taken.frames:
             async with self._turns:
-                data = segment.SerializeToString()
+                data = joined(packets, [segment.SerializeToString()])
                 journal = self._journals.open(task.message, item_id, data)
                 limit = self._frame_limit(state)
                 frames = DecodedFrames(decode, self._config, data, bulk=task.bulk, framing=framing, frame_limit=limit)

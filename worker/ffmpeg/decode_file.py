@@ -29,7 +29,7 @@ from zoofleet._media.video.sparse_reader import SparseReader
 from zoofleet._media.video.streams import cropped
 from zoofleet._media.video.videos import Frame, VideoReader, sampled
 from zoofleet._media.video.yuv import colors_of, copy_planes
-from zoofleet._wire.packets import needed_packets
+from zoofleet._wire.packets import add_packets, needed_packets
 from zoofleet._wire.sampling import FrameTimes, every, key, rule, stream_of
 from zoofleet.errors import ItemTooLargeError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
@@ -346,7 +346,9 @@ def decode_clip(source: int, output: Output, *, num_frames: int, max_pixels: int
     return {}
 
 
-def decode_segment(source: int, output: Output, *, options: bytes, max_pixels: int) -> dict[str, Any]:
+def decode_segment(
+    source: int, output: Output, *, options: bytes, max_pixels: int, packet_bytes: int = 0
+) -> dict[str, Any]:
     """Decode a segment of a video, and send the frames that a task takes.
 
     Args:
@@ -354,12 +356,15 @@ def decode_segment(source: int, output: Output, *, options: bytes, max_pixels: i
         output: takes the frames.
         options: what the task does in the video, a serialized `VideoTaskOptions`, to which the segment has the frames.
         max_pixels: number of pixels that a frame may have at most.
+        packet_bytes: the length of what precedes an outline in the file, and `add_packets` takes.
 
     Returns:
         How many frames could not be decoded, as `missing_count`.
     """
     with open(source, "rb") as file:
-        segment = vision_pb2.VideoSegment.FromString(file.read())
+        apart, segment = file.read(packet_bytes), vision_pb2.VideoSegment.FromString(file.read())
+    if apart:
+        add_packets(segment, apart)
     wanted, output.gates = vision_pb2.VideoTaskOptions.FromString(options), MotionGates([options])
     taken = frozenset(next(taken.frames for taken in segment.taken if taken.options == wanted))
     places = {packet: place for place, packet in enumerate(segment.frame_packets)}

@@ -8,7 +8,7 @@ from typing import Final
 
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["needed_packets"]
+__all__ = ["add_packets", "needed_packets"]
 
 _LEAST_GAP: Final = 8
 """Packets that are worth leaving out: a decoder that begins anew takes about as long as some frames.
@@ -37,3 +37,11 @@ def needed_packets(segment: vision_pb2.VideoSegment, taken: Iterable[int]) -> li
         else:
             runs.append(range(start, stop))
     return runs
+
+
+def add_packets(outline: vision_pb2.VideoSegment, packets: bytes) -> None:
+    """Give an outline the packets that its taken frames need, from a serialized segment that has only packets."""
+    given = vision_pb2.VideoSegment.FromString(packets).packets
+    runs = [each for taken in outline.taken for each in needed_packets(outline, taken.frames)]
+    for position in set().union(*runs):
+        outline.packets[position].MergeFrom(given[position])

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from typing import Final, cast
+from typing import cast
 
 from zoofleet._outputs.parts import file_path, frame_name
 from zoofleet._outputs.records import attachment_name
@@ -15,6 +16,7 @@ from zoofleet._values.segment_items import mark_last_result, span_of
 from zoofleet._wire import kinds
 from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.limits import item_too_large
+from zoofleet._wire.packets import add_packets
 from zoofleet._wire.sources import task_digest
 from zoofleet._wire.status import from_status
 from zoofleet.errors import FailedPreconditionError, ZoofleetError
@@ -27,8 +29,6 @@ from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.runtime.cache.model_cache import Residency
-
-_PACKET_FRAMING_BYTES: Final = 40
 
 
 class Analysis:
@@ -93,31 +93,31 @@ class Analysis:
         number = 0
         for file in self._span.files:
             async with aclosing(self._read(file)) as items:
-                async for item, error in items:
+                async for item, packets, error in items:
                     for place, task in tasks.items():
                         await self._slots.acquire()
-                        group.create_task(self._run(number, place, task, item, error, deadline_of(file.item)))
+                        group.create_task(self._run(number, place, task, item, packets, error, deadline_of(file.item)))
                     number += 1
 
     async def _read(
         self, file: video_ranges_pb2.SpanFile
-    ) -> AsyncGenerator[tuple[vision_pb2.Item, ZoofleetError | None]]:
-        """Yield each segment of a file with its packets, or with the reason why it has none."""
+    ) -> AsyncGenerator[tuple[vision_pb2.Item, bytes, ZoofleetError | None]]:
+        """Yield each outline of a file with its packets, or with the reason why it has none."""
         request = self._request
         failure = from_status(request.failure) if request.HasField("failure") else None
         limit = min(request.max_item_bytes, self._files.config.max_item_bytes)
-        async with aclosing(self._files.segments(file.item, list(filter(_is_read, file.segments)))) as segments:
+        async with aclosing(self._files.packets(file.item, list(filter(_is_read, file.segments)))) as read:
             for outline in file.segments:
-                item = outline.item
+                item, packets = outline.item, b""
                 if failure is None and _is_read(outline):
                     try:
-                        item = await anext(segments)
+                        packets = await anext(read)
                     except ZoofleetError as error:
                         failure = error
-                size = _max_size(outline)
-                if size > limit:  # measuring it takes as long as serializing it
-                    size = item.ByteSize()
-                yield item, item_too_large(size, limit) if size > limit else failure
+                size = item.ByteSize() + len(packets)
+                if size > limit and packets:
+                    size = _needed_bytes(item, packets)
+                yield item, packets, item_too_large(size, limit) if size > limit else failure
 
     def _sender(self, number: int, place: int, task: VisionTask, item: vision_pb2.Item) -> FileSender | None:
         request, job = self._request, self._request.job
@@ -141,13 +141,14 @@ class Analysis:
         place: int,
         task: VisionTask,
         item: vision_pb2.Item,
+        packets: bytes,
         failure: ZoofleetError | None,
         deadline: int | None,
     ) -> None:
         try:
             if failure is None:
                 sender = self._sender(number, place, task, item)
-                result = await self._segments.run(task, item.item_id, item, deadline, sender)
+                result = await self._segments.run(task, item.item_id, item, deadline, sender, packets)
         except ZoofleetError as error:
             failure = error
         except Exception:  # noqa: BLE001 - one segment must not end the others
@@ -168,10 +169,11 @@ class Analysis:
         self._results[number, place] = result.SerializeToString()
 
 
-def _max_size(outline: video_ranges_pb2.SpanSegment) -> int:
-    """Return an upper bound for the bytes of a segment's item with its packets."""
-    packet_count = len(outline.item.media[0].segment.packets)
-    return outline.item.ByteSize() + outline.packet_bytes + _PACKET_FRAMING_BYTES * (packet_count + 1)
+def _needed_bytes(outline: vision_pb2.Item, packets: bytes) -> int:
+    """Return the size of an outline with only the packets that its frames need."""
+    item = copy.deepcopy(outline)
+    add_packets(item.media[0].segment, packets)
+    return item.ByteSize()
 
 
 def _is_read(outline: video_ranges_pb2.SpanSegment) -> bool:

@@ -1,8 +1,16 @@
 """Measures the main job, a folder of JPEGs to results, beside a DataLoader loop, Ray Data, Daft and two scripts.
 
-All contestants get the same photos and weights, and take turns. In warm rows they stay alive between jobs. Cold rows
-time whole commands, and Zoofleet gets a new cluster with an empty plan cache for each. The first run installs the peers
-and caches mosaics, ONNX exports and plans in build/headline-peers, or in $BENCH_PEERS.
+All contestants get the same photos and weights, and take turns. In warm rows they stay alive between jobs, which are
+short, so per-job overhead counts against Zoofleet and Ray Data. Cold rows time whole commands, and Zoofleet gets a new
+cluster with an empty plan cache for each. Without FAST or `--prepare`, no plan search starts.
+
+The peers use torchvision's models, and the scripts also Pillow's draft mode. The 12-megapixel images are mosaics of the
+photos. In the shards row, each contestant reads two tar files per core and writes Parquet. Ray Data uses
+`read_webdataset`. Daft uses `tarfile` in a function, which is faster than its `read_webdataset`.
+
+A run replaces its rows in the results, and drops those of other machines or commits. It has no network, so it needs
+`unshare`, `ip` and unprivileged user namespaces. The first run installs the peers and caches mosaics, ONNX exports and
+plans in build/headline-peers, or in $BENCH_PEERS.
 """
 
 from __future__ import annotations
@@ -246,7 +254,6 @@ def run(arguments: argparse.Namespace, results: list[dict[str, Any]]) -> None:
     for model in sorted({row.model for row in rows.values()} - {EMPTY, YOLO}):
         inputs.export(cache / f"{model}.pt", python)
     machine = Machine.here()
-    hardware = f"{machine.cpu} ({machine.isa}), {machine.cores} cores"
     with tempfile.TemporaryDirectory(prefix="headline-") as folder, ExitStack() as programs:
         work = Path(folder)
         submit = programs.enter_context(program(sys.executable, "submit", work))
@@ -273,7 +280,6 @@ def run(arguments: argparse.Namespace, results: list[dict[str, Any]]) -> None:
                         continue
                     measured = {
                         "row": key,
-                        "hardware": hardware,
                         "title": f"{row.title}, {len(photos[key]):,} photos" if row.is_cold else row.title,
                         "date": date.today().isoformat(),
                         "machine": str(machine),
@@ -284,8 +290,8 @@ def run(arguments: argparse.Namespace, results: list[dict[str, Any]]) -> None:
 
 
 def save(measured: dict[str, Any], results: list[dict[str, Any]], path: Path) -> None:
-    """Replace a row's earlier run on the same hardware. Rows are replaced whole, so that no ratio mixes runs."""
-    kept = [row for row in results if any(row[field] != measured[field] for field in ("row", "hardware"))]
+    """Replace a row whole, and drop those of other machines or commits, so that the results never mix them."""
+    kept = [row for row in results if row["row"] != measured["row"] and row["machine"] == measured["machine"]]
     results[:] = sorted([*kept, measured], key=lambda row: list(ROWS).index(row["row"]))
     path.write_text(json.dumps(results, indent=1) + "\n")
     if path == RESULTS:

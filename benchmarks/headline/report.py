@@ -1,4 +1,4 @@
-"""Formats the results of the headline benchmark as Markdown tables, one set for each machine."""
+"""Formats the results of the headline benchmark as Markdown tables."""
 
 from __future__ import annotations
 
@@ -85,20 +85,16 @@ def _table(title: str, rows: Sequence[Row], figures: Mapping[str, list[str]]) ->
 
 
 def tables(rows: Sequence[Row], *, costs: bool) -> str:
-    """Return the ratios for each machine, the latest first; with `costs` also all speeds, CPU times and memory."""
-    parts = []
-    for machine in dict.fromkeys(row["hardware"] for row in sorted(rows, key=lambda row: row["date"], reverse=True)):
-        own = [row for row in rows if row["hardware"] == machine]
-        commits = ", ".join(dict.fromkeys(row["machine"].rpartition(" ")[2] for row in own))
-        every = [each for row in own for figures in row["contestants"].values() for each in figures["rounds"]]
-        load = _total(every, "other_cpu_seconds") / _total(every, "seconds")
-        parts.append(f"{machine}, commit {commits}. Other processes used {load:.2f} cores.")
-        for title, is_cold in (("Warm", False), ("Whole command", True)):
-            if chosen := [row for row in own if row["row"].endswith("-cold") == is_cold]:
-                parts.append(_ratio_table(title, chosen))
-                if costs:
-                    parts.append(_contestant_table("Images/s", chosen, _speed))
-                    parts.append(_contestant_table("CPU ms per image / peak worker MiB", chosen, _cost))
+    """Return the machine and the ratios; with `costs` also all speeds, CPU times and memory."""
+    every = [each for row in rows for figures in row["contestants"].values() for each in figures["rounds"]]
+    load = _total(every, "other_cpu_seconds") / _total(every, "seconds")
+    parts = [f"{rows[0]['machine']}. Other processes used {load:.2f} cores."]
+    for title, is_cold in (("Warm", False), ("Whole command", True)):
+        if chosen := [row for row in rows if row["row"].endswith("-cold") == is_cold]:
+            parts.append(_ratio_table(title, chosen))
+            if costs:
+                parts.append(_contestant_table("Images/s", chosen, _speed))
+                parts.append(_contestant_table("CPU ms per image / peak worker MiB", chosen, _cost))
     return "\n\n".join(parts)
 
 

@@ -2,6 +2,11 @@
 
 `idle` and `job` use simulated workers (`simulated_workers.py`). `ways` uses one real worker whose model costs nothing.
 Redis is configured as in the Helm chart. CPU time includes the schedulers' child processes.
+
+`job` times a job from its creation to its `manifest.json`, and checks that the parts cover each item once. Each
+worker's gRPC server, connections and heartbeats are real, and so are the storing and publishing of parts on a local
+disk. The shards are hard links to one tar file. A part of real size has 76 bytes per image, as five ImageNet classes do
+in Parquet, and comes with 82 bytes per image for `ReadResults`. `--slowdown` also slows heartbeats, leases and ranges.
 """
 
 from __future__ import annotations

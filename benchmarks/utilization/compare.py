@@ -2,7 +2,13 @@
 
 Real commands run on `zoofleet up`, whose worker has the defaults of a GPU host with 32 cores. The device, the decoders
 and the storage sleep for realistic times, multiplied by `--slowdown`. Zoofleet's own timers and CPU work are not
-scaled. `--baseline COMMIT` runs that commit in turns with this tree, and needs CMake.
+scaled, except for the copies to and from an ONNX model. `--baseline COMMIT` runs that commit in turns with this tree,
+and needs CMake.
+
+At any batch size, the device takes 1 ms per item for the classifier, 2 for the segmenter, 1.7 for the ONNX detector and
+5 for the detector of videos. A connection carries 100 MB/s. Images and frames have few pixels, but are padded to 110 kB
+and 4 Mbit/s. Each job follows a short one that loads the model, and counts from its first batch to its last good item.
+Waiting for a core counts as waiting.
 """
 
 from __future__ import annotations

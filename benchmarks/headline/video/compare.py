@@ -1,5 +1,8 @@
 """Measures 1080p files through a detector, beside PyAV and OpenCV loops around ONNX Runtime.
 
+The files have about 5 Mbit/s. Each of a loop's processes decodes its share of the file, and scales the analyzed frames
+straight to 320 x 320.
+
 All contestants get the same video and weights, are warmed up, and take turns. The first run installs the peers and
 caches the video, the ONNX export and the plans in build/headline-video-peers, or in $BENCH_PEERS.
 """

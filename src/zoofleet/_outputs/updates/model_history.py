@@ -3,6 +3,9 @@
 Usually the location in the model's name decides. But files move, machines share paths, and short names have no
 location. A job then writes under the name that the output already uses, or under a new one, so that everything else
 only compares names. docs/updates.md states the rules for users.
+
+Results under a short name stay if their version is known at another path, if two of a job's files could replace them,
+or if only the classes match and the model is from the Hub.
 """
 
 from __future__ import annotations

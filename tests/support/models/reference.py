@@ -30,6 +30,8 @@ ZOO = Path(__file__).parents[2] / "data" / "zoo"
 Summary = Mapping[str, Any]
 
 RTOL, ATOL_OF_STD = 1e-3, 1e-4
+BOX_PIXELS = 0.01
+"""Ten times what CPUs differ by. A tolerance relative to the coordinates would hide errors in small boxes' sizes."""
 """What another CPU costs, the second in units of the summary's std."""
 
 MAX_UNMATCHED = 2
@@ -197,7 +199,7 @@ def assert_detections_match(detections: Mapping[str, Tensor], summary: Mapping[s
     rows = len(detections["scores"])
     fits = [
         [
-            all(_fits(detections[key][mine], known[key].get(row, {}), summary[key]) for key in summary)
+            all(_fits(key, detections[key][mine], known[key].get(row, {}), summary[key]) for key in summary)
             for mine in range(rows)
         ]
         for row in range(rows)
@@ -216,11 +218,13 @@ def _by_row(summary: Summary) -> dict[int, dict[int, float]]:
     return rows
 
 
-def _fits(row: Tensor, known: Mapping[int, float], summary: Summary) -> bool:
+def _fits(key: str, row: Tensor, known: Mapping[int, float], summary: Summary) -> bool:
     if not known:
         return True
     expected = torch.tensor(list(known.values()), dtype=torch.double)
     found = row.flatten()[list(known)].double()
+    if key == "boxes":
+        return torch.allclose(found, expected, rtol=0, atol=BOX_PIXELS)
     return torch.allclose(found, expected, rtol=RTOL, atol=ATOL_OF_STD * summary["std"])
 
 

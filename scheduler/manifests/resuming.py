@@ -45,6 +45,11 @@ class Resumer:
         """
         matcher = self._table.matcher(files)
         checkpoints = self._table.around(camera, files, matcher, charge)
+        if (other := matcher.of_another_hour()) is not None:
+            self._note(
+                f"tracks and totals do not continue from {other.name!r} in the table, because its folder could be an "
+                "hour's or another camera's; for one camera, pass the folder above the hours as --manifest"
+            )
         if not checkpoints:
             self._warn_of_twins(camera, files, matcher)
             return [Resumption(range(len(files)))]

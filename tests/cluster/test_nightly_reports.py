@@ -114,6 +114,22 @@ def test_tracks_continue_across_a_drifting_clock(fleet, site, files, crossings):
     assert read_counts(site / "once") == fleet.client.get_job_counts(job.name)
 
 
+@pytest.mark.parametrize("hour", ["%Y-%m-%d/%H", "%Y-%m-%d_%H"])
+@pytest.mark.parametrize("is_per_hour", [False, True])
+def test_a_manifest_per_hour_warns_that_tracks_do_not_continue(fleet, site, hour, is_per_hour):
+    task = VideoTask(Detect(DETECTOR), recording=Recording(), lines=[Line.parse(LINE)])
+    output, warned = Output((site / "table").as_uri(), OutputFormat.DELTA), []
+    for start in (-10, 0):
+        path = site / "door" / (TEN + timedelta(seconds=start)).strftime(f"{hour}/%Y-%m-%d_%H-%M-%S.mp4")
+        path.parent.mkdir(parents=True)
+        record(site, start, phase=2.4).rename(path)
+        folder = path.parent if is_per_hour else site / "door"
+        job = fleet.client.create_job(Manifest(f"{folder.as_uri()}/"), [task], output=output)
+        warned.append(any("do not continue" in each for each in fleet.client.wait_output(job.name).warnings))
+    assert warned == [False, is_per_hour]
+    assert totals(site / "table") == {"mid": 2 if is_per_hour else 3}
+
+
 def test_a_new_model_does_not_change_the_crossings(fleet, site):
     paths = [record(site, 10 * number, phase=2.4) for number in range(6)]
     run(fleet, site)

@@ -111,6 +111,13 @@ def series_of(name: str) -> str:
     return _DATE_FOLDER.sub("", _UNIX_TIME.sub("", _DATE_TIME.sub("", path)))
 
 
+def hourly_series_of(name: str) -> str:
+    """Like `series_of`, but also without a folder for the file's hour. Such a number could also be a camera's."""
+    if found := _DATE_TIME.search(_path(name).rpartition("/")[2]):
+        name = re.sub("/{}[-_./]?{}[-_./]?{}[-_./T]?{}/".format(*found.groups()), "/", name)
+    return series_of(name)
+
+
 def camera_of(name: str, layout: str) -> str:
     """Return the camera in a video's name; empty if the layout has none, or the name does not match it."""
     with suppress(InvalidArgumentError):

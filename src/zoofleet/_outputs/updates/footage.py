@@ -17,7 +17,7 @@ from typing import Final
 from zoofleet._outputs.updates.identity import covers_content, without_columns
 from zoofleet._values.layouts import CAMERA
 from zoofleet._values.recordings import clock_limits, recording_digest
-from zoofleet._values.video_names import named_time, series_of
+from zoofleet._values.video_names import hourly_series_of, named_time, series_of
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 from zoofleet.v1.video_ranges_pb2 import Footage
@@ -123,6 +123,8 @@ class FootageMatcher:
         self._moved: set[str] = set()
         self._present: set[str] = set()
         """Manifests, or the sources of uploads: this recording's, moved ones, and those whose files are in place."""
+        self._hourly: dict[str, Video] = {}
+        """A stored file of each manifest whose paths differ only in a folder for the hour."""
 
     def learn(self, stored: Video, manifest: str, previous_id: str = "") -> None:
         """Take a stored file with its row's manifest and the footage that it continues, as evidence."""
@@ -138,6 +140,12 @@ class FootageMatcher:
             self._own.add(group)
         if group not in self._own and series_of(stored.source) in self._series:
             self._own.add(group)
+        if group not in self._own and hourly_series_of(stored.source) in self._hourly_series:
+            self._hourly[group] = stored
+
+    def of_another_hour(self) -> Video | None:
+        """Return a stored file that is not part of this recording, only because of a folder for its hour."""
+        return next((stored for group, stored in self._hourly.items() if group not in self._own), None)
 
     def is_own(self, stored: Video, manifest: str) -> bool:
         """Return whether a stored file is part of this recording."""
@@ -164,3 +172,7 @@ class FootageMatcher:
     @cached_property
     def _series(self) -> set[str]:
         return {series_of(file.source) for file in self._files if file.time is not None}
+
+    @cached_property
+    def _hourly_series(self) -> set[str]:
+        return {hourly_series_of(file.source) for file in self._files if file.time is not None}

@@ -16,6 +16,9 @@ from tests.support.forked import PYTHON
 
 from zoofleet import read_counts
 from zoofleet._outputs.delta.data_files import table_schema
+from zoofleet._runs.destination import Destination
+from zoofleet._runs.exporting import export_output
+from zoofleet._runs.formats import Format
 from zoofleet._tracking.periods import Calendar, RecordingCounts, interval_of
 from zoofleet._tracking.selection import Selection
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
@@ -85,6 +88,26 @@ def test_the_latest_model_counts_where_it_has_footage(tmp_path, camera, is_compa
     if is_compacted:
         DeltaTable(tmp_path).optimize.compact()
     assert sums(tmp_path) == {f"{camera} mid".strip(): (6 + 2 + 1 + 1 + 4, 119)}
+
+
+def exported(table, form):
+    path = table.with_name(f"copy.{form.value}")
+    path.unlink(missing_ok=True)
+    export_output(str(table), form, Destination.local(str(path), form))
+    return path
+
+
+@pytest.mark.parametrize("camera", ["door", ""])
+@pytest.mark.parametrize("form", [Format.JSONL, Format.PARQUET])
+def test_a_copy_of_a_table_is_counted_unless_the_order_of_its_jobs_matters(tmp_path, camera, form):
+    table = tmp_path / "table"
+    append(table, 1, rows(0, 60, "a", camera=camera), rows(0, 60, "b", [5], camera=camera))
+    append(table, 2, rows(60, 120, "a", camera=camera), rows(60, 120, "b", [65], camera=camera))
+    assert sums(exported(table, form)) == sums(table)
+    assert sorted(count for count, _ in sums(table).values()) == [2, 24]
+    append(table, 3, rows(30, 90, "c", [], camera=camera))
+    with pytest.raises(FailedPreconditionError, match="count the table instead"):
+        sums(exported(table, form))
 
 
 def test_a_line_that_a_later_job_lacks_keeps_its_counts(tmp_path):

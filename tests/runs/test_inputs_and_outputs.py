@@ -167,6 +167,14 @@ def test_an_export_replaces_no_results():
     assert files() == before and command("jobs results a1").out.count("\n") == 3
 
 
+def test_an_export_says_where_its_label_maps_are():
+    submit("in", SEGMENTER, "maps")
+    submit("in", TASK, "classes")
+    assert "relative to maps" in " ".join(command("jobs results maps --out elsewhere/maps.csv").err.split())
+    assert "not copied" not in command("jobs results maps --out maps --output-format csv").err
+    assert "not copied" not in command("jobs results classes --out elsewhere/classes.csv").err
+
+
 @pytest.mark.slow
 def test_a_notebook_shows_a_progress_bar():
     from jupyter_client.manager import start_new_kernel

@@ -131,8 +131,8 @@ def results(
     """Print the results of a job or an output, or write them to a file or folder.
 
     The results of a job with --skip-done are merged into those in --out. Those
-    of any other job replace them. An output needs no cluster, and keeps its
-    label maps and flows.
+    of any other job replace them. An output needs no cluster. Its label maps
+    and flows are not copied.
 
     The exit code is 1 if any item failed or the job ended early.
     """

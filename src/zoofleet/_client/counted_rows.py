@@ -33,11 +33,11 @@ def counted_rows(reader: OutputReader, name: str) -> Iterator[Rows]:
 
 
 class _FileRows:
-    """An output of one job, which is read whole."""
+    """An output of one job, or a copy of a table. It is read whole."""
 
     def __init__(self, reader: OutputReader, name: str) -> None:
         self._reader, self._name = reader, name
-        self.job_times: Mapping[str, int] = {}
+        self.job_times: Mapping[str, int] | None = None
 
     def divide(self, selection: Selection) -> Iterable[Selection]:
         return [selection]

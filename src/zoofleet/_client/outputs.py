@@ -94,7 +94,8 @@ def read_counts(
     Raises:
         NotFoundError: there is no output, or one of its parts is missing.
         InvalidArgumentError: the output is damaged, or `per`, the time zone or the range is invalid.
-        FailedPreconditionError: no selected frame has counts and a clock time, or a package is not installed.
+        FailedPreconditionError: no selected frame has counts and a clock time, the output is a copy of a table in which
+            several jobs have counted the same footage, or a package is not installed.
         PermissionDeniedError, UnavailableError: the files cannot be read.
     """
     calendar = Calendar(interval_of(per), time_zones.time_zone(time_zone))

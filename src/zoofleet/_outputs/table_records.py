@@ -15,12 +15,18 @@ from zoofleet._values.columns import json_value
 
 _BATCH: Final = 256
 _INTERNAL: Final = ("_key", "_job", "_job_time", "_manifest", "_checkpoint")
+_ORIGIN: Final = ("_key", "_job", "_manifest")
 _OF_FRAMES: Final = ("time", "camera", "gap_seconds")
 
 
-def table_records(table: pa.Table) -> Iterator[Record]:
-    """Yield a record per row, without the standard columns that it does not use."""
-    table = table.select([name for name in table.column_names if name not in _INTERNAL])
+def table_records(table: pa.Table, *, keeps_origin: bool = False) -> Iterator[Record]:
+    """Yield a record per row, without the standard columns that it does not use.
+
+    With `keeps_origin`, a Delta table's frames say which job wrote them, or a report would add up all jobs' counts.
+    """
+    has_frames = "video" in table.column_names and table["video"].null_count < table.num_rows
+    kept = _ORIGIN if keeps_origin and has_frames else ()
+    table = table.select([name for name in table.column_names if name in kept or name not in _INTERNAL])
     standard = RESERVED_KEYS.union(_OF_FRAMES, schema_of(Layout(of_camera=True)).names)
     for batch in table.to_batches(_BATCH):
         columns = {name: _shortest(batch[name]) for name in batch.column_names}

@@ -91,9 +91,11 @@ def export_output(location: str, form: Format, destination: Destination | None) 
 
     def export(reader: OutputReader, name: str) -> None:
         if target is None:
-            _print(_counted(_records(reader.scan(name)), report), form)
+            _print(_counted(_records(reader.scan(name), form), report), form)
         else:
-            copies.save(target, form, lambda file: _write(reader, name, form, file, report))
+            is_beside = os.path.realpath(target.parent) == os.path.realpath(path_of(location))
+            tables = reader.scan(name) if is_beside else _warning_of_files(reader.scan(name), location)
+            copies.save(target, form, lambda file: _write(reader, tables, form, file, report))
 
     with (
         collected_warnings() as reasons,
@@ -126,11 +128,21 @@ def _export_target(location: str, form: Format, destination: Destination) -> Pat
     return target
 
 
-def _write(reader: OutputReader, name: str, form: Format, file: BinaryIO, report: Report) -> int:
+def _warning_of_files(tables: Iterable[pa.Table], location: str) -> Iterator[pa.Table]:
+    """Yield the tables, and then warn if they name label maps or flows."""
+    has_files = False
+    for table in tables:
+        has_files |= any(table[name].null_count < len(table) for name in {"label_map", "flow"} & {*table.column_names})
+        yield table
+    if has_files:
+        warn(f"label maps and flows are not copied; their paths in the results are still relative to {location}")
+
+
+def _write(reader: OutputReader, tables: Iterable[pa.Table], form: Format, file: BinaryIO, report: Report) -> int:
     from zoofleet._outputs.parquet_copy import write_tables
 
     def counted_tables() -> Iterator[pa.Table]:
-        for table in reader.scan(name):
+        for table in tables:
             for row in table.select(
                 [each for each in table.column_names if each in ("item", "video", "error")]
             ).to_pylist():
@@ -141,7 +153,7 @@ def _write(reader: OutputReader, name: str, form: Format, file: BinaryIO, report
     if form is Format.PARQUET:
         return write_tables(reader, counted_tables(), file, folder)
     if form is Format.JSONL:
-        return copies.write_lines((json_line(each).encode() for each in _records(counted_tables())), file)
+        return copies.write_lines((json_line(each).encode() for each in _records(counted_tables(), form)), file)
     with _spooled(_records(counted_tables()), folder) as records:
         return copies.write_csv(records, file)
 
@@ -166,10 +178,10 @@ def _spooled(records: Iterable[Record], folder: Path | None = None) -> Iterator[
         yield lambda: csv_copy.file_records(path)
 
 
-def _records(tables: Iterable[pa.Table]) -> Iterator[Record]:
+def _records(tables: Iterable[pa.Table], form: Format | None = None) -> Iterator[Record]:
     from zoofleet._outputs.table_records import table_records
 
-    return (record for table in tables for record in table_records(table))
+    return (record for table in tables for record in table_records(table, keeps_origin=form is Format.JSONL))
 
 
 def _counted(records: Iterable[Record], report: Report) -> Iterator[Record]:

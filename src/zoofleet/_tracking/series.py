@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby, pairwise
+from itertools import combinations_with_replacement, groupby, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -16,6 +16,7 @@ from zoofleet._tracking.regions import Region, add_counts
 from zoofleet._tracking.runs import Breaks, Integers, Runs, observed, overlapping
 from zoofleet._tracking.selection import Selection
 from zoofleet._tracking.superseding import Coverage, Tally
+from zoofleet.errors import FailedPreconditionError
 
 
 class Series(NamedTuple):
@@ -90,10 +91,11 @@ class Report:
 
     Args:
         selection: the periods to report.
-        job_times: the creation times of jobs. Those without one are in the order of their rows.
+        job_times: the creation times of jobs. Those without one are in the order of their rows. None if the rows are
+            outside their table, whose log has the times.
     """
 
-    def __init__(self, selection: Selection, job_times: Mapping[str, int]) -> None:
+    def __init__(self, selection: Selection, job_times: Mapping[str, int] | None) -> None:
         self._since = int(max(selection.since * MICRO, -(2**62)))
         self._until = int(min(selection.until * MICRO, 2**62))
         self._job_times = job_times
@@ -109,8 +111,17 @@ class Report:
         return not self._counted
 
     def add(self, found: Findings, may_have_skipped: Callable[[str, int, int], bool]) -> None:
-        """Take all series of some cameras. `may_have_skipped` is that of `stored_counts.Rows`."""
+        """Take all series of some cameras. `may_have_skipped` is that of `stored_counts.Rows`.
+
+        Raises:
+            FailedPreconditionError: several jobs have counted the same footage, and their order is unknown.
+        """
         runs, sources = _by_series(found.runs, slice(None)), _sources(found)
+        if self._job_times is None and _has_recounts(found, runs, sources):
+            raise FailedPreconditionError(
+                "it is a copy of a table in which several jobs have counted the same footage, and only the table "
+                "records which job is the latest; count the table instead"
+            )
         events = _by_series(found.events, np.lexsort([found.events["time"], found.events["series"]]))
         no_events = {name: values[:0].copy() for name, values in found.events.items()}
         for number, each in enumerate(found.series):
@@ -163,9 +174,8 @@ class Report:
 
     def _latest_tallies(self) -> Iterator[tuple[_Counted, Region, Tally]]:
         """Yield what each series has counted in the selected time and no later job has observed."""
-        ranks = {
-            each.series.job: (self._job_times.get(each.series.job, 0), at) for at, each in enumerate(self._counted)
-        }
+        times = self._job_times or {}
+        ranks = {each.series.job: (times.get(each.series.job, 0), at) for at, each in enumerate(self._counted)}
         order = sorted(self._counted, key=lambda each: ranks[each.series.job], reverse=True)
         coverages: dict[tuple[str, int, Region], Coverage] = defaultdict(Coverage)
         manifests: dict[str, set[str]] = defaultdict(set)
@@ -206,6 +216,20 @@ class Report:
         if end < self._until <= end + ahead and may_have_skipped(self._until, end + ahead):
             end = self._until
         return [start, end]
+
+
+def _has_recounts(found: Findings, runs: Mapping[int, Runs], sources: Sequence[int]) -> bool:
+    """Return whether two jobs have the same footage. Tasks are compared in pairs, because a third could hide that."""
+    groups: dict[tuple[str, int], dict[tuple[str, str], list[Runs]]] = defaultdict(lambda: defaultdict(list))
+    for number, own in runs.items():
+        each = found.series[number]
+        groups[each.camera, sources[number]][each.model, each.task_digest].append(own)
+    return any(
+        found.series[one].job != found.series[other].job
+        for tasks in groups.values()
+        for first, second in combinations_with_replacement(tasks.values(), 2)
+        for one, other in zip(*overlapping(_joined(first if first is second else first + second)), strict=True)
+    )
 
 
 def _cameras(found: Findings, runs: Mapping[int, Runs], sources: Sequence[int]) -> list[str]:

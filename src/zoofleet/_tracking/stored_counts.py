@@ -67,8 +67,8 @@ class Rows(Protocol):
     """The rows of an output."""
 
     @property
-    def job_times(self) -> Mapping[str, int]:
-        """The creation times of the jobs that wrote them, as far as they are known."""
+    def job_times(self) -> Mapping[str, int] | None:
+        """The creation times of the jobs that wrote them, as far as their table has them. None outside a table."""
 
     def divide(self, selection: Selection) -> Iterable[Selection]:
         """Return a selection for each camera if no rows are then read twice, and otherwise the whole."""
@@ -84,7 +84,7 @@ def stored_counts(rows: Rows, calendar: Calendar, selection: Selection) -> Count
     """Return the counts in an output, and warn about what they leave out.
 
     Raises:
-        FailedPreconditionError: no selected row has counts and a clock time.
+        FailedPreconditionError: no selected row has counts and a clock time, or the latest job is unknown.
         InvalidArgumentError: a column has the wrong type.
     """
     sums, report = PeriodSums(calendar, selection), Report(selection, rows.job_times)

@@ -105,6 +105,8 @@ class Contestant:
 class Command:
     """A contestant that is timed as a whole process, from its start to its exit.
 
+    Its CPU time omits processes that it does not wait for, such as Ray's workers. They count as other CPU time.
+
     Attributes:
         invocation: returns the command line and the standard input for a folder of photos and a folder for results.
         log: gets the output.

@@ -85,16 +85,20 @@ def _table(title: str, rows: Sequence[Row], figures: Mapping[str, list[str]]) ->
 
 
 def tables(rows: Sequence[Row], *, costs: bool) -> str:
-    """Return the machine and the ratios; with `costs` also all speeds, CPU times and memory."""
-    every = [each for row in rows for figures in row["contestants"].values() for each in figures["rounds"]]
-    load = _total(every, "other_cpu_seconds") / _total(every, "seconds")
-    parts = [f"{rows[0]['machine']}. Other processes used {load:.2f} cores."]
-    for title, is_cold in (("Warm", False), ("Whole command", True)):
-        if chosen := [row for row in rows if row["row"].endswith("-cold") == is_cold]:
-            parts.append(_ratio_table(title, chosen))
-            if costs:
-                parts.append(_contestant_table("Images/s", chosen, _speed))
-                parts.append(_contestant_table("CPU ms per image / peak worker MiB", chosen, _cost))
+    """Return the machine and the ratios; with `costs` also all speeds, and the warm rows' CPU times and memory."""
+    warm, cold = ([row for row in rows if row["row"].endswith("-cold") == is_cold] for is_cold in (False, True))
+    parts = [f"{rows[0]['machine']}."]
+    if warm:
+        every = [each for row in warm for figures in row["contestants"].values() for each in figures["rounds"]]
+        parts[0] += f" Other processes used {_total(every, 'other_cpu_seconds') / _total(every, 'seconds'):.2f} cores."
+        parts.append(_ratio_table("Warm", warm))
+        if costs:
+            parts.append(_contestant_table("Images/s", warm, _speed))
+            parts.append(_contestant_table("CPU ms per image / peak worker MiB", warm, _cost))
+    if cold:
+        parts.append(_ratio_table("Whole command", cold))
+        if costs:
+            parts.append(_contestant_table("Images/s", cold, _speed))
     return "\n\n".join(parts)
 
 

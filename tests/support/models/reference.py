@@ -30,9 +30,10 @@ ZOO = Path(__file__).parents[2] / "data" / "zoo"
 Summary = Mapping[str, Any]
 
 RTOL, ATOL_OF_STD = 1e-3, 1e-4
+"""What another CPU costs, the second in units of the summary's std."""
+
 BOX_PIXELS = 0.01
 """Ten times what CPUs differ by. A tolerance relative to the coordinates would hide errors in small boxes' sizes."""
-"""What another CPU costs, the second in units of the summary's std."""
 
 MAX_UNMATCHED = 2
 """Detections of an image that may differ: those at the cut of the best 20."""

@@ -54,7 +54,7 @@ class WorkerMetrics:
 
     async def read(self) -> Iterable[Metric]:
         """Return all metrics."""
-        return [*self._items(), *self._models(), *self._holds()]
+        return [*self._items(), *self._models(), *self._resource_metrics()]
 
     def _items(self) -> Iterator[Metric]:
         pipeline = self._pipeline
@@ -123,7 +123,7 @@ class WorkerMetrics:
             "model",
         )
 
-    def _holds(self) -> Iterator[Metric]:
+    def _resource_metrics(self) -> Iterator[Metric]:
         residents = self._residency.residents
         memory = device_memory(self._device)
         for name, text, count in (

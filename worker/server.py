@@ -65,7 +65,7 @@ __all__ = ["HUNG_EXIT_CODE", "POISONED_EXIT_CODE", "Worker", "serve"]
 
 _log: Final = logging.getLogger(__name__)
 
-_LAST_WORDS_SECONDS: Final = 0.5
+_FINAL_STATUS_SECONDS: Final = 0.5
 """Seconds allowed at shutdown for sending the final statuses of streams that have just ended."""
 
 _WATCH_SECONDS: Final = 1.0
@@ -203,7 +203,7 @@ class Worker:
             self._streams_ended,
             # 3. Cut off the remaining calls with UNAVAILABLE: streams that did not finish in time, and calls that never
             # end, such as health watches.
-            lambda: self._server.stop(_LAST_WORDS_SECONDS),
+            lambda: self._server.stop(_FINAL_STATUS_SECONDS),
             # 4. Stop heartbeats and unregister only now, because heartbeats renew the leases on work in flight.
             self._parts.cancel,
             lambda: together(*(registration.close() for registration in self._registrations)),

@@ -102,18 +102,18 @@ class Ran:
 def batches() -> Iterator[list[Ran]]:
     """Note the batches that the workers of this process run."""
     ran: list[Ran] = []
-    note = Batcher._note
+    note = Batcher._record_batch
 
     def noted(self: Batcher, lane: Any, flight: Any) -> None:
         seconds, batch = self._clock() - flight.began, flight.taken.batch
         ran.append(Ran(seconds, sum(not entry.bulk for entry in batch) / len(batch)))
         note(self, lane, flight)
 
-    Batcher._note = noted  # type: ignore[method-assign]
+    Batcher._record_batch = noted  # type: ignore[method-assign]
     try:
         yield ran
     finally:
-        Batcher._note = note  # type: ignore[method-assign]
+        Batcher._record_batch = note  # type: ignore[method-assign]
 
 
 async def measure(worker: Worker, model: str, other: str, count: int, *, bulk: bool) -> tuple[list[float], list[float]]:

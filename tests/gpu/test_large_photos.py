@@ -60,7 +60,7 @@ async def test_decoding_pins_no_more_than_the_limit(gpu, monkeypatch, kind, bulk
         spec = Spec(name, runner.default_options(), Precision.EXACT, bulk=bulk)
         works = [AwaitedWork(spec, lambda outcome, _: outcome) for _ in range(10)]
         assert stages.post([(work, EncodedItem([file.getvalue()])) for work in works])
-        await until(lambda: served.batcher._turns._count >= expected and not any(stages.decoders._running.values()))
+        await until(lambda: served.batcher._queue._count >= expected and not any(stages.decoders._running.values()))
         pinned = gpu.pinned_owned[block]
         released.set()
         outcomes = await asyncio.gather(*(work.answered for work in works))

@@ -52,7 +52,7 @@ async def batch_of(served, count):
     served.batcher.between_batches(runner.name, lambda: (held.set(), queued.wait(120)))
     await until(held.is_set)
     results = asyncio.create_task(served.results(FIRST, [PICTURE] * count))
-    await until(lambda: served.batcher._turns._count == count)
+    await until(lambda: served.batcher._queue._count == count)
     queued.set()
     assert [result.error for result in await results] == [None] * count
     del runner.forward

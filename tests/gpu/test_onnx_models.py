@@ -212,7 +212,7 @@ async def test_two_batches_are_in_flight(tmp_path, faults, task):
         served.batcher.between_batches(name, lambda: queued.wait(120))
         await until(lambda: served.batcher.running)
         results = asyncio.create_task(served.results(task(str(name)), [image] * 2))
-        await until(lambda: served.batcher._turns._count == 2)
+        await until(lambda: served.batcher._queue._count == 2)
         queued.set()
         assert [result.outcome.labels[0] for result in await results] == [label, label]
 

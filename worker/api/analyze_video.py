@@ -236,7 +236,7 @@ class VideoCall:
         )
         filling = asyncio.create_task(self._fill(frames, requests, draining))
         try:
-            with self._pipeline.batcher.beside_decoder() if self._max_delay is None else nullcontext():
+            with self._pipeline.batcher.reserving_decoder_thread() if self._max_delay is None else nullcontext():
                 await self._analyze(frames)
         finally:
             self._count_drops(frames)

@@ -110,8 +110,8 @@ class _Segments(FileProcess[vision_pb2.Item]):
         )
         super().__init__(config, work, file)
 
-    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
-        super()._hear(kind, fields)
+    def _on_message(self, kind: str, fields: dict[str, Any]) -> None:
+        super()._on_message(kind, fields)
         if kind == "segment":
             segment = vision_pb2.VideoSegment.FromString(self._process.data(fields))
             start, end = fields["start"], fields["end"]

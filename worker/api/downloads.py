@@ -150,7 +150,7 @@ class DownloadQueue(Generic[_Item]):
         return len(self._unstarted)
 
     @property
-    def moving_count(self) -> int:
+    def progressing_count(self) -> int:
         """The number of running downloads that have not stalled."""
         return len(self._active) - len(self._stalled)
 
@@ -196,7 +196,7 @@ class DownloadQueue(Generic[_Item]):
 
     def _capacity(self) -> int:
         """Return how many downloads may start now. An idle queue may always start one, so that no queue starves."""
-        budget, moving = self._shared.budget, self.moving_count
+        budget, moving = self._shared.budget, self.progressing_count
         free = min(_START_SHARE * budget.limit - budget.used, _QUEUE_SHARE * budget.limit - self._held_bytes)
         allowed = min(_MIN_MOVING + self._shared.pace(), free / self._average_bytes)
         return max(int(allowed) - moving, not (moving or self._held))

@@ -89,9 +89,9 @@ class InferenceRequest:
         Raises:
             InvalidArgumentError: a tensor or a parameter is not what the model takes.
         """
-        with _about("outputs"):
+        with _errors_for_field("outputs"):
             outputs, class_count = _outputs(request, model)
-        with _about("inputs"):
+        with _errors_for_field("inputs"):
             tensor, array = _input(request, model)
             items = list(_items(tensor, array, config))
         if len(request.parameters) > _MAX_PARAMETERS:
@@ -110,7 +110,7 @@ class InferenceRequest:
 
 
 @contextmanager
-def _about(field: str) -> Iterator[None]:
+def _errors_for_field(field: str) -> Iterator[None]:
     """Set `field` on any InvalidArgumentError that the block raises."""
     try:
         yield

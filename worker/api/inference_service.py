@@ -35,10 +35,11 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 _MAX_RESULT_BYTES: Final = 1024 * 1024 * 1024
 """Maximum bytes of results held for all unanswered requests. A request whose result exceeds this is refused."""
 
-_SHARE: Final = 4
-"""Inference requests may use 1/`_SHARE` of the worker's streams. Further requests wait, as their clients expect."""
+_STREAMS_DIVISOR: Final = 4
+"""Divisor for the share of the worker's streams that inference requests may use. Further requests wait, as their
+clients expect."""
 
-_SMALL: Final = 64 * 1024
+_THREAD_MIN_BYTES: Final = 64 * 1024
 """Result bytes from which the response is built in a thread. For less, the thread switch costs more than it saves."""
 
 
@@ -47,7 +48,7 @@ _MANY_NUMBERS: Final = 65_536
 
 
 @dataclass(slots=True, eq=False)
-class _Results:
+class _ResultBytes:
     """The memory that one request's results take.
 
     Attributes:
@@ -84,8 +85,8 @@ class WorkerInference(InferenceService):
         self._residency = residency
         self._vision = vision
         self._draining = draining
-        self._turns = asyncio.Semaphore(max(config.max_streams // _SHARE, 1))
-        self._results: set[_Results] = set()
+        self._turns = asyncio.Semaphore(max(config.max_streams // _STREAMS_DIVISOR, 1))
+        self._results: set[_ResultBytes] = set()
         """The result sizes of the requests that have not been answered yet."""
 
     def takes(self, *models: ModelName) -> bool:
@@ -111,12 +112,12 @@ class WorkerInference(InferenceService):
             parsed = await asyncio.to_thread(parse) if _has_many_numbers(request) else parse()
             if not self._residency.holds(parsed.task.model):
                 await unless_draining(self._draining, self._residency.load(parsed.task.model))
-            held = _Results()
+            held = _ResultBytes()
             self._results.add(held)
             try:
                 outcomes, precisions = await self._run(parsed, held)
                 respond = functools.partial(response_to, parsed, request.id, outcomes, precisions)
-                return respond() if held.bytes < _SMALL else await asyncio.to_thread(respond)
+                return respond() if held.bytes < _THREAD_MIN_BYTES else await asyncio.to_thread(respond)
             finally:
                 self._results.discard(held)
 
@@ -128,7 +129,9 @@ class WorkerInference(InferenceService):
         counts = self._pipeline.counts.items()
         return [_statistics(name, one, executions[str(name)]) for name, one in counts if model in (None, name)]
 
-    async def _run(self, request: InferenceRequest, held: _Results) -> tuple[Sequence[Outcome], Sequence[Precision]]:
+    async def _run(
+        self, request: InferenceRequest, held: _ResultBytes
+    ) -> tuple[Sequence[Outcome], Sequence[Precision]]:
         """Run the items, and return their outcomes and the precisions at which they ran.
 
         Raises:

@@ -31,7 +31,7 @@ from zoofleet.errors import (
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api import downloads
 from zoofleet.worker.api.file_runs import read_files
-from zoofleet.worker.api.item_trace import traced_run
+from zoofleet.worker.api.item_trace import traced_item
 from zoofleet.worker.api.job_files import JobFiles
 from zoofleet.worker.api.outbox import FileSender, Outbox
 from zoofleet.worker.api.shared_downloads import SharedDownloads, SharingQueue
@@ -43,9 +43,9 @@ from zoofleet.worker.engine.items import EncodedItem
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.engine.work import Spec, Work
 
-__all__ = ["Given", "ItemRunner"]
+__all__ = ["ItemRunner", "ReceivedItem"]
 
-Given: TypeAlias = vision_pb2.Item | bytes | ItemTooLargeError
+ReceivedItem: TypeAlias = vision_pb2.Item | bytes | ItemTooLargeError
 """An item as received: its message, the bytes of its only image, or the error that rejected it as too large."""
 
 _STREAM_BYTES: Final = 512 * 1024 * 1024
@@ -70,7 +70,7 @@ class _Pending(Work):
 
     __slots__ = ("fetched", "given", "guesses", "has_slot", "item_id", "position", "runner", "task")
 
-    def __init__(self, runner: ItemRunner, spec: Spec, position: int, item_id: str, given: Given) -> None:
+    def __init__(self, runner: ItemRunner, spec: Spec, position: int, item_id: str, given: ReceivedItem) -> None:
         super().__init__(spec)
         self.runner = runner
         self.position = position
@@ -179,7 +179,7 @@ class ItemRunner:
         self._trace = trace_of()
         """The call's trace context. Only the first item is traced with it, as a sample of the others, and clears it."""
 
-    async def start(self, items: Sequence[tuple[str, Given]]) -> None:
+    async def start(self, items: Sequence[tuple[str, ReceivedItem]]) -> None:
         """Start (id, item) pairs, waiting for pipeline slots unless an item must be downloaded first.
 
         Positions count up from 0 across all calls.
@@ -258,7 +258,7 @@ class ItemRunner:
             await self._has_ended.wait()
         return await self._pipeline.slots.take(min(wanted, self.run_items), bulk=self._task.bulk)
 
-    def _accept(self, items: Sequence[tuple[str, Given]], *, have_slots: bool) -> list[_Pending]:
+    def _accept(self, items: Sequence[tuple[str, ReceivedItem]], *, have_slots: bool) -> list[_Pending]:
         """Give items their positions, and return those that have not been cancelled."""
         run = [_Pending(self, self._spec, at, *each) for at, each in enumerate(items, self.started_count)]
         self.started_count += len(run)
@@ -273,16 +273,16 @@ class ItemRunner:
                 self.cancel(pending.position)
         return [pending for pending in run if not pending.cancelled]
 
-    def _needs_download(self, entry: tuple[str, Given]) -> bool:
+    def _needs_download(self, entry: tuple[str, ReceivedItem]) -> bool:
         """Return whether an item goes to the download queue: it is valid and has URIs that `read_files` cannot take."""
         item_id, item = entry
         if not isinstance(item, vision_pb2.Item) or self._is_video:
             return False
-        if not any(media.HasField("uri") for media in item.media) or self._problem(item_id, item) is not None:
+        if not any(media.HasField("uri") for media in item.media) or self._validation_error(item_id, item) is not None:
             return False
         return not (_local_uris(item) and self._joins_runs(item))
 
-    def _problem(self, item_id: str, item: vision_pb2.Item) -> ZoofleetError | None:
+    def _validation_error(self, item_id: str, item: vision_pb2.Item) -> ZoofleetError | None:
         """Return the error that keeps an item from running, if one can be found without reading its media."""
         try:
             if item.HasField("deadline") and is_late(deadline_of(item)):
@@ -333,7 +333,7 @@ class ItemRunner:
             return self._media_count == 1
         if pending.fetched is not None:
             return not self.downloads.is_large(pending)
-        return self._problem(pending.item_id, item) is None
+        return self._validation_error(pending.item_id, item) is None
 
     def _inline(self, item: vision_pb2.Item | bytes) -> EncodedItem | None:
         media = [item] if isinstance(item, bytes) else [each.data for each in item.media]
@@ -418,7 +418,7 @@ class ItemRunner:
     async def _answer(self, pending: _Pending) -> None:
         if self._is_traced and (parent := getattr(pending.given, "traceparent", "") or self._trace):
             self._trace = ""
-            with traced_run(self._task.message.model, parent) as trace:
+            with traced_item(self._task.message.model, parent) as trace:
                 result = await self._result(pending, trace.ran)
                 if result.HasField("error"):
                     trace.error = code_pb2.Code.Name(result.error.code)
@@ -438,7 +438,7 @@ class ItemRunner:
                 raise item
             if isinstance(fetched, Exception):
                 raise fetched
-            if fetched is None and (problem := self._problem(item_id, item)) is not None:
+            if fetched is None and (problem := self._validation_error(item_id, item)) is not None:
                 raise problem
             deadline = deadline_of(item)
             if self._is_video:

@@ -9,14 +9,14 @@ from contextlib import contextmanager
 from zoofleet._wire.tracing import begin_span, end_span, trace_of
 from zoofleet.worker.engine.fair_queue import Entry
 
-__all__ = ["ItemTrace", "traced_run"]
+__all__ = ["ItemTrace", "traced_item"]
 
 
 class ItemTrace:
-    """Records the stages and the error of one item's run.
+    """Records the stages and the error of one item.
 
     Args:
-        parent: the trace context of the run's span; empty if the run is not sampled.
+        parent: the trace context of the item's span; empty if the item is not sampled.
 
     Attributes:
         error: the code of the error that the item ended with; empty for none.
@@ -47,8 +47,8 @@ class ItemTrace:
 
 
 @contextmanager
-def traced_run(model: str, parent: str) -> Iterator[ItemTrace]:
-    """Record the `with` block as the span of an item's run.
+def traced_item(model: str, parent: str) -> Iterator[ItemTrace]:
+    """Record the `with` block as an item's span, which is named `run`.
 
     Args:
         model: the model's name.

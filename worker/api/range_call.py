@@ -31,7 +31,7 @@ from zoofleet.errors import AbortedError, DeferredError, FailedPreconditionError
 from zoofleet.v1 import ranges_pb2, vision_pb2
 from zoofleet.worker.api.downloads import SLOW_FETCH
 from zoofleet.worker.api.draining import unless_draining
-from zoofleet.worker.api.item_runner import Given, ItemRunner
+from zoofleet.worker.api.item_runner import ItemRunner, ReceivedItem
 from zoofleet.worker.api.job_files import JobFiles
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
@@ -60,7 +60,7 @@ _PAGE_BYTES: Final = 16 * 1024 * 1024
 
 
 @dataclass(slots=True)
-class _Batch:
+class _StepItems:
     """The items of one step.
 
     Attributes:
@@ -121,7 +121,7 @@ class RangeCall:
         )
         self._account = Account(shared_budget(min(host_memory()[1] // 4, MAX_BUDGET)), job.tenant)
         self._runners: list[ItemRunner] = []
-        self._running: dict[int, tuple[_Batch, int, int]] = {}
+        self._running: dict[int, tuple[_StepItems, int, int]] = {}
         """Maps a running item's position in the runners to its batch, its index in the batch and its media bytes."""
         self._stalled: set[int] = set()
         """The positions of the items whose downloads have stalled."""
@@ -129,7 +129,7 @@ class RangeCall:
         """Whether no item can start until a step is sent."""
         self._running_bytes = self._started = 0
         self._progress = asyncio.Event()
-        self._steps: asyncio.Queue[tuple[ranges_pb2.RangeStep, _Batch] | None] = asyncio.Queue(1)
+        self._steps: asyncio.Queue[tuple[ranges_pb2.RangeStep, _StepItems] | None] = asyncio.Queue(1)
         self._writing = asyncio.Lock()
 
     async def run(self, draining: asyncio.Event) -> None:
@@ -144,9 +144,9 @@ class RangeCall:
         tasks: list[asyncio.Task[None]] = []
         try:
             # Fail early if a package is missing.
-            await self._blocking(lambda: encode_range_part(self._request.job, "", []))
+            await self._in_thread_or_decline(lambda: encode_range_part(self._request.job, "", []))
             if self._request.validate_only:
-                await self._blocking(self._reader.check)
+                await self._in_thread_or_decline(self._reader.check)
                 return
             tasks += (asyncio.create_task(self._produce(draining)), asyncio.create_task(self._send_steps()))
             await asyncio.gather(*tasks)
@@ -160,7 +160,7 @@ class RangeCall:
             self._reader.close()
             self._account.close()
 
-    async def _blocking(self, work: Callable[[], _T]) -> _T:
+    async def _in_thread_or_decline(self, work: Callable[[], _T]) -> _T:
         """Run `work` in a thread. An error only declines the range: the scheduler's own reader may fail the job."""
         try:
             return await in_thread(lambda: self._account.run(work))
@@ -181,10 +181,10 @@ class RangeCall:
             await self._run_items(draining)
             await self._write(ranges_pb2.RunRangeResponse(is_started=True))
         while not self._reader.is_complete and not draining.is_set():
-            ranges = await self._blocking(lambda: self._reader.split(max(self._request.split_items, 1)))
+            ranges = await self._in_thread_or_decline(lambda: self._reader.split(max(self._request.split_items, 1)))
             step = self._reader.step()
             step.ranges.extend(ranges)
-            await self._steps.put((step, _Batch()))
+            await self._steps.put((step, _StepItems()))
         await self._steps.put(None)
 
     async def _load(self) -> None:
@@ -211,15 +211,15 @@ class RangeCall:
     async def _run_items(self, draining: asyncio.Event) -> None:
         """Start items until the range's time is up, and end a step whenever a part is full."""
         request, reader = self._request, self._reader
-        batch, is_early = _Batch(), request.starts_early
+        batch, is_early = _StepItems(), request.starts_early
         end = batch.start + request.seconds
         capacity = max(request.max_part_results // len(self._runners), 1)
         while True:
             # The time limit is checked only between pages, so keep a page to a fraction of the items in flight.
             count = min(max(self._wanted() // 4, 1), self._limit(), _PAGE_ITEMS, capacity - len(batch.items))
-            page = await self._blocking(functools.partial(reader.take, count, _PAGE_BYTES))
+            page = await self._in_thread_or_decline(functools.partial(reader.take, count, _PAGE_BYTES))
             while page:
-                while (free := self._free()) < 1:
+                while (free := self._startable_count()) < 1:
                     self._progress.clear()
                     await self._progress.wait()
                 await self._start(batch, page[:free])
@@ -238,7 +238,7 @@ class RangeCall:
                 self._progress.set()
                 await self._steps.put((step, batch))
                 self._is_blocked = False
-                batch, is_early = _Batch(), False
+                batch, is_early = _StepItems(), False
             if is_over:
                 return
 
@@ -251,13 +251,13 @@ class RangeCall:
         stream_items = min(runner.stream_items for runner in self._runners)
         return max(min(self._wanted(), stream_items, self._request.max_inflight_items), 1)
 
-    def _free(self) -> int:
+    def _startable_count(self) -> int:
         """Return how many items to start now: a whole run, or none."""
         limit = self._limit()
         run = min(self._runners[0].run_items, max(limit // 3, 1))
         count = len(self._running) - len(self._stalled) + run
         # Downloads hold no pipeline slots, so up to `limit` of them may run in addition.
-        moving = min(max(runner.downloads.moving_count for runner in self._runners), limit)
+        moving = min(max(runner.downloads.progressing_count for runner in self._runners), limit)
         is_free = (
             count <= min(limit + moving, self._wanted()) and self._running_bytes < self._request.max_inflight_bytes
         )
@@ -271,8 +271,8 @@ class RangeCall:
         batch, number, _ = self._running[key]
         batch.guesses[number] = guesses
 
-    async def _start(self, batch: _Batch, items: Sequence[RangeItem]) -> None:
-        run: list[tuple[str, Given]] = []
+    async def _start(self, batch: _StepItems, items: Sequence[RangeItem]) -> None:
+        run: list[tuple[str, ReceivedItem]] = []
         first = self._runners[0].started_count
         for number, item in enumerate(items, len(batch.items)):
             batch.items.append(item.without_content())
@@ -324,11 +324,11 @@ class RangeCall:
                 self._progress.clear()
                 await self._progress.wait()
             step.seconds, last_end = time.monotonic() - max(batch.start, last_end), time.monotonic()
-            for response in await self._blocking(functools.partial(self._encode, step, batch, number)):
+            for response in await self._in_thread_or_decline(functools.partial(self._encode, step, batch, number)):
                 await self._write(response)
             number += 1
 
-    def _abandon_stalled(self, batch: _Batch) -> None:
+    def _abandon_stalled(self, batch: _StepItems) -> None:
         """Abandon a step's stalled downloads before their timeout, so that the device does not sit idle.
 
         Their items are requeued.
@@ -337,7 +337,7 @@ class RangeCall:
             for runner in self._runners:
                 runner.abandon_download(key)
 
-    def _encode(self, step: ranges_pb2.RangeStep, batch: _Batch, number: int) -> list[bytes]:
+    def _encode(self, step: ranges_pb2.RangeStep, batch: _StepItems, number: int) -> list[bytes]:
         """Complete a step, and return the serialized responses that carry it."""
         request = self._request
         for is_retry in (False, True):
@@ -376,7 +376,7 @@ def _listed(item: RangeItem, task_count: int) -> vision_pb2.Item:
     return message
 
 
-def _add(batch: _Batch, number: int, result: vision_pb2.Result) -> None:
+def _add(batch: _StepItems, number: int, result: vision_pb2.Result) -> None:
     data = result.SerializeToString()
     batch.results[number].append(data)
     batch.size += len(data)

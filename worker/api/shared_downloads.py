@@ -99,9 +99,9 @@ class SharingQueue(Generic[_Item]):
         return self._queue.unstarted_count
 
     @property
-    def moving_count(self) -> int:
+    def progressing_count(self) -> int:
         """The number of this queue's own downloads that are running and have not stalled."""
-        return self._queue.moving_count
+        return self._queue.progressing_count
 
     def add(self, items: Iterable[_Item]) -> None:
         """Get the files of items. The caller must eventually pass each item to `end`."""

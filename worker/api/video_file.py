@@ -76,7 +76,7 @@ class FileProcess(DecoderThread[_T]):
             DecoderProcess(work, config.resolved_frame_pixels(), descriptor, bulk=True, max_bytes=max_bytes)
         )
 
-    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
+    def _on_message(self, kind: str, fields: dict[str, Any]) -> None:
         if kind != "read":
             return
         try:
@@ -96,8 +96,8 @@ class _Messages(FileProcess[bytes]):
         self._blocks: list[bytes] = []
         super().__init__(config, work, file)
 
-    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
-        super()._hear(kind, fields)
+    def _on_message(self, kind: str, fields: dict[str, Any]) -> None:
+        super()._on_message(kind, fields)
         if kind == "block":
             self._blocks.append(self._process.data(fields))
             if fields["is_last"]:
@@ -132,11 +132,13 @@ class VideoFiles:
         self, item: vision_pb2.Item, outlines: Sequence[video_ranges_pb2.SpanSegment]
     ) -> AsyncGenerator[bytes]:
         """Yield each consecutive segment's packets for `add_packets`. Raises DataLossError if the file has changed."""
-        runs = [
+        packet_ranges = [
             range(each.first_packet, each.first_packet + len(each.item.media[0].segment.packets)) for each in outlines
         ]
         sizes = [each.packet_bytes for each in outlines]
-        work = functools.partial(send_packets, runs=runs, sizes=sizes, seek_point=list(outlines[0].seek_point))
+        work = functools.partial(
+            send_packets, packet_ranges=packet_ranges, sizes=sizes, seek_point=list(outlines[0].seek_point)
+        )
         async with aclosing(self._messages(item, work)) as messages:
             for _ in outlines:
                 yield await anext(messages)

@@ -111,7 +111,7 @@ class Segments:
                 frames = DecodedFrames(decode, self._config, data, bulk=task.bulk, framing=framing, frame_limit=limit)
                 try:
                     state.position = -(-taken.earlier_count % state.stride)  # align clips with the whole video's
-                    with self._pipeline.batcher.beside_decoder():
+                    with self._pipeline.batcher.reserving_decoder_thread():
                         results = await self._analyze(
                             state, frames, segment.first_frame + segment.context_count, deadline, journal, sender
                         )

@@ -15,14 +15,14 @@ __all__ = ["BatchSizes"]
 _GAIN: Final = 1.05
 """Minimum throughput ratio for keeping a larger batch size. Larger batches also increase latency."""
 
-_LONG: Final = 0.5
+_LONG_SECONDS: Final = 0.5
 """Batch duration in seconds above which each doubling must raise throughput. Shorter batches get two doublings."""
 
-_SHORT: Final = 0.02
+_SHORT_SECONDS: Final = 0.02
 """Batch duration in seconds below which the size always grows, because per-batch host overhead then matters."""
 
-_MANY: Final = 16
-"""Batch size from which `_LONG` is divided by 10, because still larger batches gain little and delay calls."""
+_LARGE_BATCH_ITEMS: Final = 16
+"""Batch size from which `_LONG_SECONDS` is divided by 10, because still larger batches gain little and delay calls."""
 
 _TRIALS: Final = 5
 """Full batches to run at a size before evaluating it. The first is not timed, because a new shape starts slowly."""
@@ -86,14 +86,14 @@ class _Size:
         elif count >= self.failed:
             self.pause = 0
 
-    def turn_to(self, most: int) -> None:
+    def switch_to(self, most: int) -> None:
         """Switch to another batch size, and reset its trials."""
         self.most, self.count, self.seconds = most, 0, []
 
     @property
     def is_long(self) -> bool:
         """Whether batches of the current size are so slow that growth must show a clear gain, as it adds latency."""
-        return median(self.seconds) > (_LONG if self.most < _MANY else _LONG / 10)
+        return median(self.seconds) > (_LONG_SECONDS if self.most < _LARGE_BATCH_ITEMS else _LONG_SECONDS / 10)
 
     def judge(self) -> int:
         """Record the current size's throughput, and return the smallest size that no larger one may beat."""
@@ -142,7 +142,7 @@ class BatchSizes:
         if size.settled:
             if size.count >= _RETRY_BATCHES:
                 size.settled = False
-                size.turn_to(size.most)
+                size.switch_to(size.most)
                 size.rates.clear()
             return
         if size.count > 1:
@@ -150,11 +150,11 @@ class BatchSizes:
         if size.count < _TRIALS:
             return
         good = size.judge()
-        if min(size.seconds) < _SHORT:
+        if min(size.seconds) < _SHORT_SECONDS:
             good, size.rates = size.most, {size.most: size.rates[size.most]}
         larger = min(2 * size.most, limit)
         size.settled = larger <= size.most or size.most >= (2 if size.is_long else 4) * good
-        size.turn_to(good if size.settled else larger)
+        size.switch_to(good if size.settled else larger)
         if size.settled:
             self._settled[group[0], group[1]] = size.most
 

@@ -21,7 +21,7 @@ from zoofleet.errors import (
 )
 from zoofleet.worker.engine.batch_sizes import BatchSizes
 from zoofleet.worker.engine.costs import ItemCosts
-from zoofleet.worker.engine.fair_queue import Entry, Taken, Turns
+from zoofleet.worker.engine.fair_queue import DeviceQueue, Entry, Taken
 from zoofleet.worker.engine.measurements import Measurements
 from zoofleet.worker.engine.recovery import Recovery, drop
 from zoofleet.worker.runtime.device import overflow
@@ -33,7 +33,7 @@ from zoofleet.worker.runtime.runners.runner import Raw
 
 __all__ = ["Batch", "Batcher"]
 
-_BULK_ROOM: Final = 0.75
+_BULK_BYTES_FRACTION: Final = 0.75
 """Fraction of `max_bytes` at which preparing bulk items pauses. The rest is reserved for interactive items."""
 
 _FILL_SECONDS: Final = 0.25
@@ -57,14 +57,14 @@ class Batch:
 
 
 @dataclass(slots=True)
-class _Flight:
+class _LaunchedBatch:
     """A batch that has been launched on the device.
 
     Attributes:
         taken: the batch's items.
         batch: its model and start time, as reported by `Batcher.running`.
         began: its launch time on the batcher's clock.
-        device_began: its launch time in device time; see `Batcher._pass_time`.
+        device_began: its launch time in device time; see `Batcher._advance_device_time`.
         wait: waits for its outputs.
     """
 
@@ -80,9 +80,9 @@ class _Lane:
     """The state of one thread that launches batches on the device.
 
     Attributes:
-        flights: the lane's unfinished batches, oldest first.
+        in_flight: the lane's unfinished batches, oldest first.
         running: the batch that the device is computing; None if there is none.
-        landed: the device time at which the lane's last batch finished.
+        finished_at: the device time at which the lane's last batch finished.
         threads: the CPU threads that the current batch uses; 0 while the lane is idle.
         count: the number of items in the current batch.
         bulk_seconds: the expected duration of the current batch if all its items are bulk, otherwise 0.
@@ -90,9 +90,9 @@ class _Lane:
     """
 
     work: threading.Condition
-    flights: deque[_Flight] = field(default_factory=deque)
+    in_flight: deque[_LaunchedBatch] = field(default_factory=deque)
     running: Batch | None = None
-    landed: float = 0.0
+    finished_at: float = 0.0
     threads: int = 0
     count: int = 0
     bulk_seconds: float = 0.0
@@ -124,7 +124,7 @@ class Batcher:
 
     An idle device takes the waiting items at once, up to a full batch. It waits briefly only for bulk items that are
     being decoded: an idle device means that the host is the bottleneck, and each batch costs the host GIL time. Items
-    with the same model, plan and key can share a batch, even across streams. `Turns` chooses the next items, and
+    with the same model, plan and key can share a batch, even across streams. `DeviceQueue` chooses the next items, and
     `BatchSizes` how many. On a GPU, the next batch of the same model is launched before the previous one is awaited,
     unless the model's forward pass synchronizes with the device. A failed batch is retried in halves, so that only the
     faulty item gets an error.
@@ -183,7 +183,7 @@ class Batcher:
         self._seen = clock()  # the clock at the last update of `_device_time`
         self._bytes = 0
         self._sizes = BatchSizes()
-        self._turns = Turns(
+        self._queue = DeviceQueue(
             self._sizes.most,
             few_sizes=transfer.wants_few_sizes,
             is_steady=transfer.wants_steady_shapes,
@@ -196,8 +196,10 @@ class Batcher:
         self._lanes = [_Lane(threading.Condition(self._lock)) for _ in range(transfer.lanes(threads))]
         self._overtaking = _Lane(threading.Condition(self._lock)) if transfer.is_time_shared else None
         self._all = [*self._lanes, self._overtaking] if self._overtaking else self._lanes
-        self._running = [threading.Thread(target=self._run, args=(x,), name="device", daemon=True) for x in self._all]
-        for thread in self._running:
+        self._device_threads = [
+            threading.Thread(target=self._run, args=(x,), name="device", daemon=True) for x in self._all
+        ]
+        for thread in self._device_threads:
             thread.start()
 
     @property
@@ -214,14 +216,14 @@ class Batcher:
     @property
     def is_alive(self) -> bool:
         """Whether all device threads are alive."""
-        return all(thread.is_alive() for thread in self._running)
+        return all(thread.is_alive() for thread in self._device_threads)
 
     def has_capacity(self, reserved: int, bulk: bool) -> bool:
         """Return whether more items may be prepared, while inputs of `reserved` bytes are being prepared."""
-        return self._bytes + reserved < (_BULK_ROOM if bulk else 1) * self._max_bytes or self._closed
+        return self._bytes + reserved < (_BULK_BYTES_FRACTION if bulk else 1) * self._max_bytes or self._closed
 
     @contextlib.contextmanager
-    def beside_decoder(self) -> Iterator[None]:
+    def reserving_decoder_thread(self) -> Iterator[None]:
         """Leave a CPU thread to a video decoder process during the block. An OpenMP thread would spin on its core."""
         self._video_count += 1
         try:
@@ -242,10 +244,10 @@ class Batcher:
             self._room.wait_for(lambda: entries[0].bulk or self._bytes < self._max_bytes or self._closed)
             if self._closed:
                 raise UnavailableError("the worker is shutting down")
-            now, is_first = self._clock(), not self._turns
+            now, is_first = self._clock(), not self._queue
             for entry in entries:
                 entry.queued = now
-                self._turns.add(entry)
+                self._queue.add(entry)
             self._bytes += self._held_bytes(entries)
             if is_first or not self._is_filling():
                 self._wake()
@@ -267,22 +269,22 @@ class Batcher:
 
     def close(self) -> None:
         """Drop the queued items, and block until the running batches finish, unless the device has been abandoned."""
-        self._refuse()
+        self._mark_closed()
         if not self.is_abandoned:
-            for thread in self._running:
+            for thread in self._device_threads:
                 thread.join()
         self._feeders.shutdown(wait=False)
 
     def abandon(self) -> None:
         """Mark the device as hung: refuse new items, and let `close` return without waiting for it."""
         self.is_abandoned = True
-        self._refuse()
+        self._mark_closed()
 
     def _held_bytes(self, entries: Sequence[Entry]) -> int:
         held = self._transfer.held_bytes  # the inputs of a model in another process are not pinned
         return sum(each.prepared.nbytes if each.runner.has_process else held(each.prepared.nbytes) for each in entries)
 
-    def _refuse(self) -> None:
+    def _mark_closed(self) -> None:
         with self._lock:
             self._closed = True
             for lane in self._all:
@@ -297,14 +299,14 @@ class Batcher:
         threads = 0
         while True:
             with self._lock:
-                if not lane.flights:
-                    self._pass_time()
+                if not lane.in_flight:
+                    self._advance_device_time()
                     lane.threads, lane.count, lane.bulk_seconds = 0, 0, 0.0
                     self._wait_for_batch(lane)
                 if self._closed:
-                    left = self._turns.clear() if lane is self._lanes[0] else []
+                    left = self._queue.clear() if lane is self._lanes[0] else []
                     break
-                taken = self._take(lane) if self._turns else None
+                taken = self._take(lane) if self._queue else None
                 call = self._calls.popleft() if self._has_call(lane) else None
             if taken is not None:
                 if threads != lane.threads:
@@ -315,29 +317,29 @@ class Batcher:
             if taken is not None and taken.batch:
                 self._overlap(lane, taken)
             else:
-                self._land_all(lane)
+                self._complete_all(lane)
             if call is not None:
                 self._call(lane, call)
             del taken, call  # do not keep the inputs and the model alive until the next batch
-        self._land_all(lane)
+        self._complete_all(lane)
         for entry in left:
             entry.done(UnavailableError("the worker is shutting down"))
 
     def _overlap(self, lane: _Lane, taken: Taken) -> None:
         """Launch a batch. Leave it in flight only if the next launch cannot delay it or inflate its measured time."""
-        if lane.flights and lane.flights[-1].taken.group[:2] != taken.group[:2]:
-            self._land_all(lane)
+        if lane.in_flight and lane.in_flight[-1].taken.group[:2] != taken.group[:2]:
+            self._complete_all(lane)
         self._launch(lane, taken)
         if taken.batch[0].runner.waits_for_device:
-            self._land_all(lane)
-        elif len(lane.flights) >= self._transfer.depth:
-            self._land(lane)
+            self._complete_all(lane)
+        elif len(lane.in_flight) >= self._transfer.depth:
+            self._complete_oldest(lane)
 
     def _has_call(self, lane: _Lane) -> bool:
         return bool(self._calls) and lane is self._lanes[0]
 
     def _call(self, lane: _Lane, call: _Call) -> None:
-        self._land_all(lane)
+        self._complete_all(lane)
         lane.running = Batch(call.model)  # for the hang timeout
         try:
             call.function()
@@ -351,7 +353,7 @@ class Batcher:
         """Wait, under the lock, until the lane should take a batch or the batcher is closed."""
 
         def has_work() -> bool:
-            return self._closed or self._has_call(lane) or (bool(self._turns) and self._may_begin(lane))
+            return self._closed or self._has_call(lane) or (bool(self._queue) and self._may_begin(lane))
 
         while True:
             lane.work.wait_for(has_work)
@@ -360,7 +362,7 @@ class Batcher:
                 return
 
     def _is_filling(self) -> bool:
-        return self._turns.is_partial_bulk and self._expects_more() > 0 and self.has_capacity(0, bulk=True)
+        return self._queue.is_partial_bulk and self._expects_more() > 0 and self.has_capacity(0, bulk=True)
 
     def _may_begin(self, lane: _Lane) -> bool:
         """Return whether an idle lane may take a batch.
@@ -379,7 +381,7 @@ class Batcher:
         if not wait:
             return None
         most = wait / _OVERTAKES / self._threads  # in seconds of the whole device
-        return self._turns.first_interactive(lambda model: 0 < self.costs.of(model) <= most)
+        return self._queue.first_interactive(lambda model: 0 < self.costs.of(model) <= most)
 
     def _wake(self) -> None:
         """Wake one idle lane that may take a batch, if there is one."""
@@ -392,17 +394,17 @@ class Batcher:
         overtaker = self._overtaker() if lane is self._overtaking else None
         running = sum(other.count for other in self._lanes if other is not lane)
         if overtaker:
-            taken = self._turns.take_interactive(overtaker)
+            taken = self._queue.take_interactive(overtaker)
         else:
-            taken = self._turns.take(len(self._lanes), running, self._expects_more())
+            taken = self._queue.take(len(self._lanes), running, self._expects_more())
         lane.count = len(taken.batch)
         self._bytes -= self._held_bytes((*taken.batch, *taken.dropped))
         self._room.notify_all()
-        self._pass_time()
+        self._advance_device_time()
         if overtaker:
             lane.threads = 1
         elif (
-            self._turns
+            self._queue
             or self._video_count
             or self._expects_more()
             or any(other.threads for other in self._all if other is not lane)
@@ -412,7 +414,7 @@ class Batcher:
             lane.threads = self._threads
         if all(entry.bulk for entry in taken.batch):
             lane.bulk_seconds = self.costs.of(taken.group[0]) * len(taken.batch) * self._threads / lane.threads
-        if self._turns:
+        if self._queue:
             self._wake()
         return taken
 
@@ -420,19 +422,19 @@ class Batcher:
         """Launch a batch on the device. If the launch fails, retry its items or answer them with the error."""
         batch = Batch(taken.batch[0].runner.name)
         with self._lock:
-            began, device_began = self._clock(), self._pass_time()
+            began, device_began = self._clock(), self._advance_device_time()
         lane.running = lane.running or batch
         try:
             wait = self._forward(taken.batch)
         except Exception as error:  # noqa: BLE001 - a model may raise anything, and the thread must survive
             reason = self._recovery.reason(taken, error)
         else:
-            lane.flights.append(_Flight(taken, batch, began, device_began, wait))
+            lane.in_flight.append(_LaunchedBatch(taken, batch, began, device_began, wait))
             return
         with self._lock:
             if not self._closed:  # charge failures too, or a model that fails slowly would always be next
-                self._turns.charge(taken, self._pass_time() - device_began)
-        self._next_runs(lane)
+                self._queue.charge(taken, self._advance_device_time() - device_began)
+        self._update_running(lane)
         self._recovery.recover(taken, reason, functools.partial(self._rerun, lane))
 
     def _forward(self, batch: list[Entry]) -> Callable[[], Sequence[Raw]]:
@@ -444,42 +446,42 @@ class Batcher:
         with torch.inference_mode(), self._measured(*shape):
             return overflow.checked(forward, self._transfer)
 
-    def _land(self, lane: _Lane) -> None:
+    def _complete_oldest(self, lane: _Lane) -> None:
         """Wait for the lane's oldest batch, and deliver its outputs."""
-        flight = lane.flights.popleft()
-        taken = flight.taken
+        launched = lane.in_flight.popleft()
+        taken = launched.taken
         try:
-            outputs = flight.wait()
+            outputs = launched.wait()
         except Exception as error:  # noqa: BLE001 - on CUDA, errors of a forward pass may surface only here
             reason = self._recovery.reason(taken, error)
         else:
-            self._note(lane, flight)
-            self._next_runs(lane)
+            self._record_batch(lane, launched)
+            self._update_running(lane)
             for entry, output in zip(taken.batch, outputs, strict=True):
                 entry.done(output)
             return
-        del flight
-        self._next_runs(lane)
+        del launched
+        self._update_running(lane)
         self._recovery.recover(taken, reason, functools.partial(self._rerun, lane))
 
-    def _land_all(self, lane: _Lane) -> None:
-        while lane.flights:
-            self._land(lane)
+    def _complete_all(self, lane: _Lane) -> None:
+        while lane.in_flight:
+            self._complete_oldest(lane)
 
-    def _note(self, lane: _Lane, flight: _Flight) -> None:
+    def _record_batch(self, lane: _Lane, launched: _LaunchedBatch) -> None:
         """Record a finished batch's device time, counted from its launch or the previous batch's end, if later."""
-        now, taken = self._clock(), flight.taken
+        now, taken = self._clock(), launched.taken
         with self._lock:
-            landed = self._pass_time()
-            seconds = landed - max(flight.device_began, lane.landed)
-            lane.landed = landed
+            finished_at = self._advance_device_time()
+            seconds = finished_at - max(launched.device_began, lane.finished_at)
+            lane.finished_at = finished_at
             self.costs.ran(taken.group[0], len(taken.batch), seconds)
-            self.measurements.ran(taken.batch, flight.began, now, seconds)
+            self.measurements.ran(taken.batch, launched.began, now, seconds)
             self._sizes.ran(taken.group, len(taken.batch), taken.batch[0].prepared.max_batch, seconds)
             if not self._closed:  # closing has cleared the queue
-                self._turns.charge(taken, seconds)
+                self._queue.charge(taken, seconds)
 
-    def _pass_time(self) -> float:
+    def _advance_device_time(self) -> float:
         """Advance and return the device time in seconds. While N batches run at once, it passes at 1/N of real time.
 
         Must be called under the lock, and before the number of running batches changes.
@@ -490,8 +492,8 @@ class Batcher:
         return self._device_time
 
     @staticmethod
-    def _next_runs(lane: _Lane) -> None:
-        lane.running = lane.flights[0].batch if lane.flights else None
+    def _update_running(lane: _Lane) -> None:
+        lane.running = lane.in_flight[0].batch if lane.in_flight else None
 
     def _shrink(self, taken: Taken) -> int:
         with self._lock:
@@ -500,4 +502,4 @@ class Batcher:
     def _rerun(self, lane: _Lane, taken: Taken) -> None:
         """Rerun part of a failed batch, and wait for it to finish."""
         self._launch(lane, taken)
-        self._land_all(lane)
+        self._complete_all(lane)

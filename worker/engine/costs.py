@@ -7,7 +7,7 @@ from typing import Final
 
 __all__ = ["ItemCosts"]
 
-_KEPT: Final = 0.9
+_DECAY: Final = 0.9
 """Decay factor of the moving average: the weight that earlier batches keep after each new one."""
 
 
@@ -26,7 +26,7 @@ class ItemCosts:
         known_seconds, known_count = self._sums[model] if model in self._warm else (0.0, 0.0)
         if model in self._sums:
             self._warm.add(model)
-        self._sums[model] = known_seconds * _KEPT + seconds, known_count * _KEPT + count
+        self._sums[model] = known_seconds * _DECAY + seconds, known_count * _DECAY + count
 
     def forget(self, model: str) -> None:
         """Drop the measurements of an unloaded model."""

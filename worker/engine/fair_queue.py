@@ -12,7 +12,7 @@ from zoofleet.errors import ZoofleetError
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan
 from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 
-__all__ = ["BULK_SHARE", "Entry", "Group", "Taken", "Turns", "is_late"]
+__all__ = ["BULK_SHARE", "DeviceQueue", "Entry", "Group", "Taken", "is_late"]
 
 Group: TypeAlias = tuple[str, Plan, tuple[int, ...]]
 """The model's name, the plan and the input's key. Only items of the same group can share a batch."""
@@ -110,7 +110,7 @@ def is_late(deadline: int | None) -> bool:
     return deadline is not None and deadline <= time.time() * 1000
 
 
-class _FairTurns(Generic[_Rival]):
+class _FairQueue(Generic[_Rival]):
     """A fair queue of rivals, such as models. Waiting rivals get equal device time, however long their turns are.
 
     This is start-time fair queueing (Goyal, Vin and Cheng 1996). Each rival has a tag: its virtual time, which grows
@@ -195,7 +195,7 @@ class Taken:
     is_retry: bool = False
 
 
-class Turns:
+class DeviceQueue:
     """The queue of items that wait for the device.
 
     While both interactive and bulk items wait, interactive ones get three quarters of the device time, and three
@@ -217,9 +217,9 @@ class Turns:
         self._is_steady = is_steady
         self._most = most
         self._few_sizes = few_sizes
-        self._traffic: _FairTurns[bool] = _FairTurns()
-        self._models: tuple[_FairTurns[str], _FairTurns[str]] = (_FairTurns(), _FairTurns())
-        self._groups: dict[tuple[bool, str], _FairTurns[Group]] = {}
+        self._traffic: _FairQueue[bool] = _FairQueue()
+        self._models: tuple[_FairQueue[str], _FairQueue[str]] = (_FairQueue(), _FairQueue())
+        self._groups: dict[tuple[bool, str], _FairQueue[Group]] = {}
         self._queues: dict[tuple[bool, Group], deque[Entry]] = {}
         self._count = 0
         self._is_refilling = True
@@ -249,7 +249,7 @@ class Turns:
         queue = self._queues.get((bulk, group))
         if queue is None:
             queue = self._queues[bulk, group] = deque()
-            self._groups.setdefault((bulk, group[0]), _FairTurns(is_open=True)).join(group)
+            self._groups.setdefault((bulk, group[0]), _FairQueue(is_open=True)).join(group)
             self._models[bulk].join(group[0])
             self._traffic.join(bulk)
         queue.append(entry)

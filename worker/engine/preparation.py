@@ -16,7 +16,7 @@ from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.items import EncodedItem, FrameItem, Item
 from zoofleet.worker.engine.preprocess_pool import Decoders, Part
 from zoofleet.worker.engine.work import Work
-from zoofleet.worker.runtime.images.jpeg_runs import JpegLayout
+from zoofleet.worker.runtime.images.jpeg_runs import JpegGeometry
 from zoofleet.worker.runtime.runners.runner import Prepared
 from zoofleet.worker.video.frame_stack import FrameStack
 
@@ -25,7 +25,7 @@ _log: Final = logging.getLogger(__name__)
 _RUN_PIXELS: Final = 16_000_000
 """Maximum pixels that one thread decodes as a group, unless a single image is larger. This takes about 0.15 s."""
 
-_Jpeg = tuple[Work, EncodedItem, JpegLayout]
+_Jpeg = tuple[Work, EncodedItem, JpegGeometry]
 _Frame = tuple[Work, FrameItem]
 
 
@@ -95,46 +95,46 @@ class Preparation:
     def _divide(self, run: Sequence[tuple[Work, Item]]) -> None:
         """Split a run into parts. This thread runs the first if memory allows, and any thread may run the others."""
         first = run[0][0]
-        layouts = self._layouts(run) if len(run) > 1 else [None]
+        geometries = self._geometries(run) if len(run) > 1 else [None]
         groups: list[list[_Jpeg]] = []
         others: list[Part] = []
         pixels = 0
-        for (work, item), layout in zip(run, layouts, strict=True):
-            if layout is None or not isinstance(item, EncodedItem) or work.cancelled:
+        for (work, item), geometry in zip(run, geometries, strict=True):
+            if geometry is None or not isinstance(item, EncodedItem) or work.cancelled:
                 others.append(self._part_of_one(work, item))
                 continue
-            if not groups or pixels + layout.pixels > self._run_pixels:
+            if not groups or pixels + geometry.pixels > self._run_pixels:
                 groups.append([])
                 pixels = 0
-            groups[-1].append((work, item, layout))
-            pixels += layout.pixels
+            groups[-1].append((work, item, geometry))
+            pixels += geometry.pixels
         self._decoders.divide([*map(self._part_of_jpegs, groups), *others], bulk=first.spec.bulk)
 
     def _part_of_jpegs(self, group: Sequence[_Jpeg]) -> Part:
-        nbytes = 3 * sum([layout.resizing.height * layout.resizing.width for _, _, layout in group])
+        nbytes = 3 * sum([geometry.resizing.height * geometry.resizing.width for _, _, geometry in group])
         return Part(functools.partial(self._prepare_jpegs, group), group[0][0].use.runner.held_bytes(nbytes))
 
     def _part_of_one(self, work: Work, item: Item) -> Part:
         nbytes = work.use.runner.expected_bytes(item.media) if isinstance(item, EncodedItem) else 0
         return Part(functools.partial(self._prepare_one, work, item), nbytes)
 
-    def _layouts(self, run: Sequence[tuple[Work, Item]]) -> Sequence[JpegLayout | None]:
+    def _geometries(self, run: Sequence[tuple[Work, Item]]) -> Sequence[JpegGeometry | None]:
         spec, runner = run[0][0].spec, run[0][0].use.runner
         files = [item.media[0] if type(item) is EncodedItem and len(item.media) == 1 else b"" for _, item in run]
         try:
-            return runner.layouts(files, spec.options, spec.precision)
+            return runner.geometries(files, spec.options, spec.precision)
         except Exception as error:  # noqa: BLE001 - the faulty item raises it again when retried alone
             _log_fallback(error)
             return [None] * len(run)
 
     def _prepare_jpegs(self, group: Sequence[_Jpeg]) -> None:
         began = time.monotonic()
-        works, items, layouts = zip(*group, strict=True)
+        works, items, geometries = zip(*group, strict=True)
         spec, runner = works[0].spec, works[0].use.runner
         made: Sequence[Prepared | None] = [None] * len(group)
         try:
             if not all(work.cancelled for work in works):
-                made = runner.prepare_run([item.media[0] for item in items], layouts, spec.options)
+                made = runner.prepare_run([item.media[0] for item in items], geometries, spec.options)
         except Exception as error:  # noqa: BLE001 - the faulty item raises it again when retried alone
             _log_fallback(error)
         if ready := [(work, prepared) for work, prepared in zip(works, made, strict=True) if prepared is not None]:

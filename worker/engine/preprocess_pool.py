@@ -111,7 +111,7 @@ class Decoders(Executor):
         """Check again whether there is capacity for queued work, and wake a thread if so."""
         if self._bulk or self._interactive:
             with self._changed:
-                self._pass_on()
+                self._wake_one()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Take no more work.
@@ -141,14 +141,14 @@ class Decoders(Executor):
                 work, nbytes = (self._bulk if bulk else self._interactive).popleft()
                 self._running[bulk] += 1
                 self._reserved += nbytes
-                self._pass_on()
+                self._wake_one()
             work()
             del work  # do not keep the item alive while waiting for the next one
             with self._changed:
                 self._running[bulk] -= 1
                 self._reserved -= nbytes
 
-    def _pass_on(self) -> None:
+    def _wake_one(self) -> None:
         """Wake one thread if work may start. That thread wakes the next one after reserving its bytes."""
         if self._is_due(bulk=False) or self._is_due(bulk=True):
             self._changed.notify()

@@ -63,14 +63,14 @@ class Subimages:
                 else:
                     assert isinstance(item, DecodedItem)  # noqa: S101 - the RPCs with other items lack these options
                     (image,) = item.images
-                run = _Run(pipeline)
-                found = await self._detect(run, spec, image)
+                runner = _SubimageRunner(pipeline)
+                found = await self._detect(runner, spec, image)
                 if self.crops is not None:
                     crops = [_Crop(image, box) for box in crop_boxes(found, self.crop_margin)]
-                    classified = await run.all(replace(self.crops, bulk=spec.bulk, deadline=spec.deadline), crops)
+                    classified = await runner.all(replace(self.crops, bulk=spec.bulk, deadline=spec.deadline), crops)
                     pipeline.batcher.measurements.subimages["crop"] += len(crops)
                     found = replace(found, crops=tuple(classified), crop_model=str(self.crops.model))
-                return await run.in_thread(functools.partial(encode, found, run.precision))
+                return await runner.in_thread(functools.partial(encode, found, runner.precision))
         except ZoofleetError as error:
             return encode(error, spec.precision)
         except MemoryError:
@@ -79,16 +79,16 @@ class Subimages:
         except Exception:  # noqa: BLE001 - one item must not end the others
             return encode(fault("running tiles or crops"), spec.precision)
 
-    async def _detect(self, run: _Run, spec: Spec, image: Image.Image) -> Detections:
+    async def _detect(self, runner: _SubimageRunner, spec: Spec, image: Image.Image) -> Detections:
         found: Detections
         if self.tile_size and max(image.size) > self.tile_size:
             grid = Grid.over(image.height, image.width, self.tile_size, self.tile_overlap)
             tiles = [_Tile(image, box) for box in grid.tiles]
-            found, *in_tiles = await run.all(spec, [_Reduced(image, _OVERVIEW_PIXELS), *tiles])
-            run.pipeline.batcher.measurements.subimages["tile"] += len(tiles)
-            return await run.in_thread(functools.partial(merge, grid, in_tiles, found, spec.options.max_detections))
+            found, *in_tiles = await runner.all(spec, [_Reduced(image, _OVERVIEW_PIXELS), *tiles])
+            runner.pipeline.batcher.measurements.subimages["tile"] += len(tiles)
+            return await runner.in_thread(functools.partial(merge, grid, in_tiles, found, spec.options.max_detections))
         is_large = image.width * image.height > FULL_SIZE_PIXELS
-        (found,) = await run.all(spec, [_Reduced(image, REDUCED_PIXELS) if is_large else DecodedItem([image])])
+        (found,) = await runner.all(spec, [_Reduced(image, REDUCED_PIXELS) if is_large else DecodedItem([image])])
         return found
 
 
@@ -102,7 +102,7 @@ def crop_boxes(found: Detections, margin: float) -> list[Box]:
     return [(x0, y0, x1, y1) for x0, y0, x1, y1 in np.hstack([low, high]).astype(int).tolist()]
 
 
-class _Run:
+class _SubimageRunner:
     """Runs the tiles and crops of one item, and records their precision."""
 
     def __init__(self, pipeline: Pipeline) -> None:

@@ -141,7 +141,7 @@ class Output:
         self._run_frames = 1 if framing.starts_small else framing.run_frames
         self._run: list[dict[str, Any]] = []
         self._run_deadline = math.inf
-        self._layout: dict[str, Any] = {}
+        self._row_format: dict[str, Any] = {}
         """The size and color format that all frames in the current run share."""
         self._run_place = self._row_count = 0
         self._connection = connection
@@ -171,7 +171,7 @@ class Output:
     def flush(self) -> None:
         """Send the frames of the present run, if there are any."""
         if self._run:
-            stack = self._layout | {"place": self._run_place, "count": self._row_count} if self._row_count else None
+            stack = self._row_format | {"place": self._run_place, "count": self._row_count} if self._row_count else None
             run, self._run, self._row_count, self._run_deadline = self._run, [], 0, math.inf
             self.tell("frames", frames=run, stack=stack)
 
@@ -195,12 +195,12 @@ class Output:
             self._run_frames = min(2 * self._run_frames, self._framing.run_frames)
             self.flush()
 
-    def _row(self, nbytes: int, **layout: Any) -> tuple[int, npt.NDArray[np.uint8]]:
-        """Return the row index and buffer for the next frame's pixels. A change of layout starts a new run."""
-        if layout != self._layout:
+    def _row(self, nbytes: int, **row_format: Any) -> tuple[int, npt.NDArray[np.uint8]]:
+        """Return the row index and buffer for the next frame's pixels. A change of format starts a new run."""
+        if row_format != self._row_format:
             self.flush()
         if not self._row_count:
-            self._layout, self._run_place = layout, self._free_place()
+            self._row_format, self._run_place = row_format, self._free_place()
         row, self._row_count = self._row_count, self._row_count + 1
         return row, self._bytes_of(self._run_place)[row * nbytes : (row + 1) * nbytes]
 
@@ -373,24 +373,26 @@ def decode_segment(
     places = {packet: place for place, packet in enumerate(segment.frame_packets)}
     codec = Codec(**{name: getattr(segment.codec, name) for name in Codec.__slots__})
     expected_count = 0
-    for run in needed_packets(segment, taken):
-        # Frames that are displayed before the run's first key frame depend on earlier packets, which are not decoded.
-        first = places.get(run.start, 0) if run.start else 0
+    for packet_range in needed_packets(segment, taken):
+        # Frames that are displayed before the range's first key frame depend on earlier packets, which are not decoded.
+        first = places.get(packet_range.start, 0) if packet_range.start else 0
         losses = LossDetector(codec.name, codec.extradata)
-        is_intact = not any(losses.follows_loss(segment.packets[packet].data) for packet in run)
+        is_intact = not any(losses.follows_loss(segment.packets[packet].data) for packet in packet_range)
         skipped = {
-            packet - run.start
-            for packet in run
+            packet - packet_range.start
+            for packet in packet_range
             if is_intact
             # In interlaced video, a packet without its own frame may be the second field of its neighbor.
             and all(each in places for each in (packet - 1, packet, packet + 1))
             and places[packet] not in taken
             and is_disposable(codec.name, codec.extradata, segment.packets[packet].data)
         }
-        expected_count += sum(places.get(packet, -1) >= first for packet in run if packet - run.start not in skipped)
-        packets = map(_encoded, segment.packets[run.start : run.stop])
+        expected_count += sum(
+            places.get(packet, -1) >= first for packet in packet_range if packet - packet_range.start not in skipped
+        )
+        packets = map(_encoded, segment.packets[packet_range.start : packet_range.stop])
         for position, decoded in decode(codec, packets, max_pixels, skipped):
-            place = places.get(run.start + position, -1)
+            place = places.get(packet_range.start + position, -1)
             if place < first or position in skipped:
                 continue
             output.count()

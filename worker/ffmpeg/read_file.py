@@ -67,16 +67,16 @@ def send_packets(
     *,
     size: int | None,
     stream: int | None,
-    runs: Sequence[range],
+    packet_ranges: Sequence[range],
     sizes: Sequence[int],
     seek_point: Sequence[int],
 ) -> dict[str, Any]:
-    """Send each run of packets from `read_packets` as a `VideoSegment` that contains only those packets.
+    """Send each range of packets from `read_packets` as a `VideoSegment` that contains only those packets.
 
     Raises:
-        DataLossError: a run's total bytes differ from its entry in `sizes`, so the file has changed.
+        DataLossError: a range's total bytes differ from its entry in `sizes`, so the file has changed.
     """
-    found = read_packets(open_source(source, output, size), runs, seek_point, stream, output.go_on)
+    found = read_packets(open_source(source, output, size), packet_ranges, seek_point, stream, output.go_on)
     for packets, expected in zip(found, sizes, strict=False):
         if sum(len(packet.data) for packet in packets) != expected:
             raise DataLossError("the video has changed since it was indexed")

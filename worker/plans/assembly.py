@@ -20,7 +20,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from zoofleet.models.ops import FrozenBatchNorm2d
 from zoofleet.worker.plans.candidates import DTYPES, Rung
-from zoofleet.worker.plans.engines.base import Run
+from zoofleet.worker.plans.engines.base import Forward
 from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.regions import Shape, arranged
 from zoofleet.worker.runtime.device import overflow
@@ -197,7 +197,7 @@ class _Tf32:
 class _Bounded:
     """Runs a package on the shapes it was exported for, and the eager region on others, such as an empty batch."""
 
-    def __init__(self, package: Run, shapes: Sequence[Shape], region: nn.Module) -> None:
+    def __init__(self, package: Forward, shapes: Sequence[Shape], region: nn.Module) -> None:
         self._package = package
         self._shapes = shapes
         self._region = region
@@ -219,7 +219,7 @@ def _cast(value: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def _for_rung(value: Tensor, rung: Rung) -> Tensor:
-    """Convert a tensor to the rung's dtype and memory layout."""
+    """Convert a tensor to the rung's dtype and memory format."""
     value = _cast(value, DTYPES[rung.dtype])
     if rung.channels_last:
         (value,) = arranged((value,))
@@ -237,7 +237,7 @@ def shell(module: nn.Module) -> nn.Module:
 
 
 def _converted(module: nn.Module, rung: Rung) -> nn.Module:
-    """Convert a copy made by `shell` to the rung's dtype and layout, without modifying the shared tensors."""
+    """Convert a copy made by `shell` to the rung's dtype and memory format, without modifying the shared tensors."""
     for child in module.modules():
         for name, value in child.named_parameters(recurse=False):
             setattr(child, name, nn.Parameter(_for_rung(value.detach(), rung), requires_grad=False))

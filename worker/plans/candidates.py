@@ -30,8 +30,8 @@ class Rung:
         dtype: name of the type that the model computes in.
         engines: the engines that may run it. Each region gets the fastest; the first one wins a tie.
         tf32: whether a GPU may multiply float32 in TF32.
-        channels_last: whether weights and inputs use the channels-last layout, which tensor cores need. If not, they
-            keep the model's layout.
+        channels_last: whether weights and inputs use the channels-last format, which tensor cores need. If not, they
+            keep the model's memory format.
     """
 
     name: str

@@ -149,7 +149,7 @@ class _GpuTimer:
     def _image_seconds(self, process: ModelProcess, count: int) -> float:
         times: list[float] = []
 
-        def run_twice() -> None:  # the first run is a warm-up: cuDNN plans again after batches of other shapes
+        def run_twice() -> None:  # the first call is a warm-up: cuDNN plans again after batches of other shapes
             times.extend(self._runner.image_seconds(process, self._item, count) for _ in range(2))
 
         self._serving.between_batches(self._runner.name, run_twice).result()

@@ -119,7 +119,7 @@ class Region:
 
 
 def arranged(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Convert a region's 4-D and 5-D arguments to the channels-last layout, and make the others contiguous."""
+    """Convert a region's 4-D and 5-D arguments to the channels-last format, and make the others contiguous."""
     formats = {4: torch.channels_last, 5: torch.channels_last_3d}
     same: tuple[Any, ...] = pytree.tree_map_only(
         Tensor, lambda x: x.contiguous(memory_format=formats.get(x.ndim, torch.contiguous_format)), arguments

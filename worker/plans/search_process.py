@@ -143,7 +143,7 @@ class _Builder:
         start = self._clock()
         with Folds(runner.module) as self._folds:
             self._regions = regions(self._kind, runner.module, lambda: self._outputs(items[:1], EXACT))
-        # On CUDA, the time of this first run does not predict later runs.
+        # On CUDA, the time of this first call does not predict later calls.
         fitting = int(_BATCH_SECONDS / (self._clock() - start)) if request.device == "cpu" else _BATCH
         size = max(min(_BATCH, items[0].max_batch, len(items), fitting), 1)
         full = self._gpu_batch(items) if self._is_on_gpu else items[:size]
@@ -228,7 +228,7 @@ class _Builder:
         # An RoI head's example arguments are already a batch of many boxes.
         count = 1 if region.path.startswith("roi_heads.") else len(self._timed[-1])
         arguments = pytree.tree_map_only(Tensor, lambda tensor: torch.cat([tensor] * count), region.arguments)
-        runs: dict[Part, Callable[[], object]] = {}
+        calls: dict[Part, Callable[[], object]] = {}
         learned = request.engines.get(region.path)
         for name in rung.engines:
             if not ENGINES[name].applies(module.get_submodule(region.path)):
@@ -242,13 +242,13 @@ class _Builder:
             except Exception as error:  # noqa: BLE001 - an exporter may raise anything, and another engine may work
                 failures.append(f"{name} cannot run {region.path or 'the model'}: {_shortened(error)}")
                 continue
-            if rounding > 1 and runs:  # the first engine is always kept, and is validated later with the whole plan
+            if rounding > 1 and calls:  # the first engine is always kept, and is validated later with the whole plan
                 failures.append(f"{name} is {rounding:.2g} times the tolerance off in {region.path or 'the model'}")
             else:
-                runs[part] = partial(form, *arguments)
-        times, start = dict.fromkeys(runs, math.inf), self._clock()
+                calls[part] = partial(form, *arguments)
+        times, start = dict.fromkeys(calls, math.inf), self._clock()
         for _ in range(_ENGINE_ROUNDS):
-            times = {part: min(times[part], self._time(run)) for part, run in runs.items()}
+            times = {part: min(times[part], self._time(call)) for part, call in calls.items()}
             if self._clock() - start > _ENGINE_SECONDS:
                 break
         return next(part for part, seconds in times.items() if seconds * _CLEARLY_FASTER <= min(times.values()))
@@ -298,9 +298,9 @@ class _Builder:
         return self._time(partial(self._runner.outputs, batch, plan))
 
     @torch.inference_mode()
-    def _time(self, run: Callable[[], object]) -> float:
+    def _time(self, call: Callable[[], object]) -> float:
         start = self._clock()
-        run()
+        call()
         if self._is_on_gpu:
             torch.cuda.synchronize(self._request.device)
         return self._clock() - start

@@ -273,10 +273,10 @@ class DecoderThread(Generic[_T]):
             for kind, decoded_count, fields in self._process.messages():
                 self.decoded_count = decoded_count
                 if kind == "end":
-                    self._hear(kind, fields)
+                    self._on_message(kind, fields)
                     self._post(self._decoded.put_nowait, self._error or as_error(fields["error"]))
                 elif not self._is_closed:
-                    self._hear(kind, fields)
+                    self._on_message(kind, fields)
         except ZoofleetError as error:
             end = self._error or error
         except Exception:  # noqa: BLE001 - the caller that waits for frames must get an error
@@ -285,7 +285,7 @@ class DecoderThread(Generic[_T]):
             self._post(self._decoded.put_nowait, end)
         self._post(self._ended.set)
 
-    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
+    def _on_message(self, kind: str, fields: dict[str, Any]) -> None:
         """Handle one message from the process. Runs in the reader thread."""
         raise NotImplementedError
 

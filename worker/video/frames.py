@@ -202,17 +202,17 @@ class DecodedFrames(DecoderThread[list[TakenFrame]]):
         for stack in self._stacks:
             stack.clear()
 
-    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
+    def _on_message(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "info":
             self.frame_rate, self.frame_count = fields["rate"], fields["count"]
             self.time_base = Fraction(*fields["base"])
             self.warning = fields["warning"]
         elif kind == "frames":
-            self._hear_run(fields)
+            self._on_run(fields)
         elif kind == "end":
             self.missing_count = fields.get("missing_count", 0)
 
-    def _hear_run(self, fields: dict[str, Any]) -> None:
+    def _on_run(self, fields: dict[str, Any]) -> None:
         # Wait until the run is requested. By then the previous run has usually freed its slot, which avoids a copy.
         self._places.acquire()
         if not self._is_closed:
@@ -276,11 +276,11 @@ class VideoFrames(DecodedFrames):
             self._has_hardware = False
             _hardware.release()
 
-    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
+    def _on_message(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "no_hardware":
             _hardware.failed()
         else:
-            super()._hear(kind, fields)
+            super()._on_message(kind, fields)
 
     @property
     def dropped_count(self) -> int:

@@ -169,15 +169,15 @@ class LiveFrames(VideoFrames):
                 return run
             self._unwanted_count += 1
 
-    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
+    def _on_message(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "skipped":
             self._skipped_count = fields["count"]
         elif kind == "lost":
             self._post(self._tell_lost, as_error(fields["error"]))
         else:
-            super()._hear(kind, fields)
+            super()._on_message(kind, fields)
 
-    def _hear_run(self, fields: dict[str, Any]) -> None:
+    def _on_run(self, fields: dict[str, Any]) -> None:
         for frame in self._run_of(fields):
             self._post(self._wait_in_line, frame)
 

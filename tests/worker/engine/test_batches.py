@@ -15,7 +15,7 @@ from tests.support.worker.fake_runner import Clock, FakeRunner, never, numbered
 from zoofleet.errors import CancelledError, InternalError, InvalidArgumentError, ResourceExhaustedError, ZoofleetError
 from zoofleet.worker.engine.batch_sizes import BatchSizes
 from zoofleet.worker.engine.batcher import Batcher
-from zoofleet.worker.engine.fair_queue import Entry, Turns
+from zoofleet.worker.engine.fair_queue import DeviceQueue, Entry
 from zoofleet.worker.runtime.device.transfer import HostTransfer
 from zoofleet.worker.runtime.runners.plan import EXACT
 from zoofleet.worker.runtime.runners.runner import Raw
@@ -347,7 +347,7 @@ def test_a_batch_leaves_a_thread_to_an_item_that_is_on_its_way(lanes: Lanes) -> 
 
 
 def test_a_batch_leaves_a_thread_to_a_video_decoder(lanes: Lanes) -> None:
-    with lanes.batcher.beside_decoder():
+    with lanes.batcher.reserving_decoder_thread():
         lanes.add(0)
         assert lanes.began.get(timeout=60) == (0, 1)
 
@@ -440,7 +440,7 @@ def test_an_idle_device_waits_for_bulk_items_that_are_being_decoded(end, batches
 
 def test_an_idle_device_waits_once_for_images_of_mixed_sizes(monkeypatch):
     monkeypatch.setattr("zoofleet.worker.engine.fair_queue._MIXED_ITEMS", 3)
-    runner, turns = FakeRunner("alexnet@random", Clock(), lambda count: 1.0), Turns(lambda _: 8)
+    runner, turns = FakeRunner("alexnet@random", Clock(), lambda count: 1.0), DeviceQueue(lambda _: 8)
     for _ in range(2):
         waits = []
         for number in range(3):

@@ -9,7 +9,7 @@ import pytest
 from tests.support.worker.fake_runner import Clock, FakeRunner, numbered
 
 from zoofleet.worker.engine.batch_sizes import BatchSizes
-from zoofleet.worker.engine.fair_queue import Entry, Taken, Turns
+from zoofleet.worker.engine.fair_queue import DeviceQueue, Entry, Taken
 from zoofleet.worker.runtime.runners.plan import EXACT
 
 QUICK, SLOW = "squeezenet1_1@random", "raft_large@random"
@@ -19,7 +19,7 @@ class Load:
     """Clients that have a new item waiting for each one that runs."""
 
     def __init__(self, most: int = 4) -> None:
-        self.turns = Turns(lambda group: most)
+        self.turns = DeviceQueue(lambda group: most)
         self._clock = Clock()
         self._number = itertools.count()
         self.used: dict[tuple[str, bool], float] = {}
@@ -271,7 +271,7 @@ def test_a_batch_is_full_while_as_many_items_are_being_prepared() -> None:
 
 def test_on_a_gpu_bulk_stays_with_one_shape_for_several_batches_but_not_forever():
     load = Load()
-    load.turns = Turns(lambda group: 4, is_steady=True)
+    load.turns = DeviceQueue(lambda group: 4, is_steady=True)
     runner = load.runner(QUICK, 0.01)
     for key in ((1,), (2,)):
         load.add(runner, bulk=True, key=key, count=8)

@@ -8,7 +8,7 @@ from tests.support.worker.fake_runner import Clock, FakeRunner, numbered
 
 from zoofleet import _cores
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.engine.fair_queue import Entry, Turns
+from zoofleet.worker.engine.fair_queue import DeviceQueue, Entry
 from zoofleet.worker.engine.preprocess_pool import Decoders
 from zoofleet.worker.engine.starvation import Starvation
 from zoofleet.worker.runtime.runners.plan import EXACT
@@ -66,7 +66,7 @@ def test_a_call_does_not_wait_for_a_bulk_run():
 
 
 def test_bulk_batches_are_smaller_for_a_while_after_a_call():
-    turns, runner = Turns(lambda _: 64, call_divisor=4), FakeRunner("resnet18@random", Clock(), float).as_runner
+    turns, runner = DeviceQueue(lambda _: 64, call_divisor=4), FakeRunner("resnet18@random", Clock(), float).as_runner
     for number in range(700):
         turns.add(Entry(runner, EXACT, numbered(number, max_batch=64), print, bulk=True))
     assert len(turns.take().batch) == 64

@@ -13,7 +13,7 @@ from zoofleet._media.image.reduction import original_size
 from zoofleet.models.ops._batches import jpeg_headers
 from zoofleet.models.transforms._presets import ImageClassification, ObjectDetection, SemanticSegmentation
 from zoofleet.worker.runtime.device.stacks import stacks_of
-from zoofleet.worker.runtime.images.jpeg_runs import JpegLayout, decode_run
+from zoofleet.worker.runtime.images.jpeg_runs import JpegGeometry, decode_run
 from zoofleet.worker.runtime.onnx.inputs import OnnxInput
 
 FILES = mixed_images(0, 60)
@@ -36,7 +36,7 @@ def compared(files, preset, min_side):
         data: header for data, header in zip(files, jpeg_headers(files), strict=True) if 0 < header[0] * header[1] < 2e6
     }
     layouts = {
-        data: made for data, header in headers.items() if (made := JpegLayout.of(header, min_side, preset.resizing))
+        data: made for data, header in headers.items() if (made := JpegGeometry.of(header, min_side, preset.resizing))
     }
     images = decode_run([*layouts], [*layouts.values()], pin_memory=False)
     taken = {data: image for data, image in zip(layouts, images, strict=True) if image is not None}

@@ -8,7 +8,7 @@ from torch import nn
 from zoofleet._catalog import ModelName
 from zoofleet.models import transforms
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.runtime.device.stacks import Apart, Stacked
+from zoofleet.worker.runtime.device.stacks import PerItemOutputs, Stacked
 from zoofleet.worker.runtime.runners.runner import Prepared
 from zoofleet.worker.runtime.runners.task_runners import published, runner_type
 
@@ -90,6 +90,6 @@ def test_enlarging_a_label_map_invents_no_labels():
     runner = runner_of("lraspp_mobilenet_v3_large")
     maps = [torch.tensor(labels, dtype=torch.uint8) for labels in ([[0, 20]], [[3, 4]])]
     items = [prepared((2, 4), (1, 2)), prepared((1, 2))]
-    batch = runner.finish_batch(items, Apart.of("label_map", maps), [0, 1], runner.options())
+    batch = runner.finish_batch(items, PerItemOutputs.of("label_map", maps), [0, 1], runner.options())
     assert batch.outcome(0).label_map.tolist() == [[0, 0, 20, 20]] * 2
     assert batch.outcome(1).label_map.tolist() == [[3, 4]]

@@ -69,7 +69,7 @@ class LateTransfer(SlabTransfer):
     def record(self) -> LateEvent:
         return LateEvent(self)
 
-    def is_away(self, tensor: Tensor) -> bool:
+    def is_on_device(self, tensor: Tensor) -> bool:
         return True
 
     def release(self) -> None:

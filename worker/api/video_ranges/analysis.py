@@ -24,7 +24,7 @@ from zoofleet.v1 import jobs_pb2, ranges_pb2, video_ranges_pb2, vision_pb2
 from zoofleet.worker.api.draining import unless_draining
 from zoofleet.worker.api.outbox import FileSender, Outbox
 from zoofleet.worker.api.video_file import VideoFiles
-from zoofleet.worker.api.video_ranges.failures import check_final
+from zoofleet.worker.api.video_ranges.failures import raise_if_retryable
 from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.pipeline import Pipeline
@@ -161,7 +161,7 @@ class Analysis:
         if failure is not None:
             self._pipeline.count_error(failure)
             result = task.failed(item.item_id, failure)
-            check_final(self._request, result)
+            raise_if_retryable(self._request, result)
         message = self._request.job.tasks[place]
         result.model_name = message.model_name
         # A recording's digest omits the time range, so that jobs over different time ranges count as the same task.

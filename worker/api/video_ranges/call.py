@@ -63,7 +63,7 @@ class VideoRanges:
         self._segments = segments
         self._files = files
         self._threads = threads
-        self._ending = asyncio.Lock()
+        self._prefetch_lock = asyncio.Lock()
         """Held from when a range asks for the next one until it ends, so that a worker runs at most two ranges."""
 
     async def serve(
@@ -82,7 +82,7 @@ class VideoRanges:
 
         async def ask_for_next() -> None:
             nonlocal has_asked
-            has_asked = await self._ending.acquire()
+            has_asked = await self._prefetch_lock.acquire()
             await outbox.write([ranges_pb2.RunVideoRangeResponse(is_started=True)])
 
         try:
@@ -95,7 +95,7 @@ class VideoRanges:
             step = ranges_pb2.RangeStep(video=ranges_pb2.VideoStep(retry=failure.status))
         finally:
             if has_asked:
-                self._ending.release()
+                self._prefetch_lock.release()
         step.video.SetInParent()  # an empty message would produce no part
         await outbox.write(ranges_pb2.RunVideoRangeResponse(part=part) for part in split("", step.SerializeToString()))
 

@@ -14,7 +14,7 @@ class RetryError(Exception):
         self.status = result.error
 
 
-def check_final(request: ranges_pb2.VideoWork, result: vision_pb2.Result) -> None:
+def raise_if_retryable(request: ranges_pb2.VideoWork, result: vision_pb2.Result) -> None:
     """Raise RetryError if a result is a transient error, and the range has retries left."""
     if request.retries and retry_after(result) is not None:
         raise RetryError(result)

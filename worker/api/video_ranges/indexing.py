@@ -27,7 +27,7 @@ from zoofleet.v1 import jobs_pb2, ranges_pb2, vision_pb2
 from zoofleet.v1.video_ranges_pb2 import Footage, IndexHandover, SpanFile, SpanSegment
 from zoofleet.v1.vision_pb2 import Placement
 from zoofleet.worker.api.video_file import VideoFiles
-from zoofleet.worker.api.video_ranges.failures import RetryError, check_final
+from zoofleet.worker.api.video_ranges.failures import RetryError, raise_if_retryable
 from zoofleet.worker.api.video_ranges.spans import span_ranges
 
 _AT_ONCE: Final = 4
@@ -121,7 +121,7 @@ class Indexing:
         self._warn(clock_warning(item.item_id, self._options))
         previous = self._state.placement if self._state.HasField("placement") else None
         if isinstance(index, ZoofleetError):
-            check_final(self._request, vision_pb2.Result(error=to_status(index)))
+            raise_if_retryable(self._request, vision_pb2.Result(error=to_status(index)))
             placement = recordings.place(Placement(), previous, self._options)
             self._add_failed(item, placement, index)
         else:
@@ -152,7 +152,7 @@ class Indexing:
                 head = await self._files.edge(item, overlap, at_end=False)
                 return await asyncio.to_thread(count_repeated, tail, head, index.seconds, overlap)
             except ZoofleetError as error:
-                check_final(self._request, vision_pb2.Result(error=to_status(error)))
+                raise_if_retryable(self._request, vision_pb2.Result(error=to_status(error)))
         self._warn(
             f"{item.item_id} may repeat {overlap:.1f} s of the previous file, which is unavailable for comparison"
         )
@@ -231,15 +231,15 @@ class Indexing:
                 segment.item.item_id = numbered(segment.item.item_id, self._state.segment_count)
                 self._state.segment_count += 1
         if self._has_checkpoints:
-            self._plan_checkpoints(segments, footage, last_rows)
+            self._mark_checkpoints(segments, footage, last_rows)
         self._divided.append(SpanFile(item=item, segments=segments))
 
-    def _plan_checkpoints(
+    def _mark_checkpoints(
         self, segments: Sequence[SpanSegment], footage: Footage, last_rows: Mapping[int, int]
     ) -> None:
         """Mark each task's last row of the file to carry a checkpoint.
 
-        If any task has no row, no checkpoint is planned, and the checkpoints of a later file cover this one too.
+        If any task has no row, no row is marked, and the checkpoints of a later file cover this one too.
         """
         state = self._state
         footage.id, footage.previous_id = secrets.token_hex(8), state.last.id

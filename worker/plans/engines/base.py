@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from zoofleet._catalog import ModelName
 from zoofleet.worker.plans.regions import Region
 
-__all__ = ["Engine", "Run", "Source"]
+__all__ = ["Engine", "Forward", "Source"]
 
-Run: TypeAlias = Callable[..., Any]
+Forward: TypeAlias = Callable[..., Any]
 """A callable with the same arguments and outputs as the region. Several threads may call it at once."""
 
 
@@ -54,7 +54,7 @@ class Engine(ABC):
         raise NotImplementedError
 
     @abstractmethod
-    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Forward:
         """Return a callable that runs the region.
 
         Args:

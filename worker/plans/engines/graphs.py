@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
-from zoofleet.worker.plans.engines.base import Engine, Run
+from zoofleet.worker.plans.engines.base import Engine, Forward
 from zoofleet.worker.plans.regions import arranged
 from zoofleet.worker.runtime.device.memory import CAPTURE_LOCK
 
@@ -119,7 +119,7 @@ class Graphed(nn.Module):
 class GraphEngine(Engine):
     """Replays small batches of an eager region as CUDA graphs."""
 
-    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Forward:
         """Return the region; each graph is captured when its size is first needed."""
         region = module()
         return Graphed(region, CudaCapture(next(region.parameters()).device))

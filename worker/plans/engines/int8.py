@@ -17,7 +17,7 @@ from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet.models import get_model, quantization
 from zoofleet.models.quantization._quantizable import without_expected_warnings
-from zoofleet.worker.plans.engines.base import Engine, Run, Source
+from zoofleet.worker.plans.engines.base import Engine, Forward, Source
 from zoofleet.worker.runtime.runners.embedding import expose_embedding
 
 __all__ = ["Int8Engine", "int8_builder"]
@@ -49,7 +49,7 @@ class Int8Engine(Engine):
             quantization.convert(form.eval(), source.calibration())
             torch.save(form.state_dict(), package / f"{builder}.pt")
 
-    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Forward:
         """Load the calibrated INT8 model from the package."""
         (file,) = package.iterdir()
         # Building the model initializes random weights, which must not advance the global random generator.

@@ -13,10 +13,10 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
-from zoofleet.worker.plans.engines.base import Engine, Run, Source
+from zoofleet.worker.plans.engines.base import Engine, Forward, Source
 from zoofleet.worker.plans.regions import Region
 
-__all__ = ["MODEL_FILE", "OnnxEngine", "export", "exported_run", "feed", "import_onnxruntime", "open_session"]
+__all__ = ["MODEL_FILE", "OnnxEngine", "export", "exported_forward", "feed", "import_onnxruntime", "open_session"]
 
 MODEL_FILE: Final = "model.onnx"
 """The graph in a package. Its weights are in a file beside it, since one ONNX file holds at most 2 GiB."""
@@ -44,10 +44,10 @@ class OnnxEngine(Engine):
         """Export the region to ONNX."""
         export(source.region, source.module, package)
 
-    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Forward:
         """Open a session."""
         session = open_session(package / MODEL_FILE, threads)
-        return exported_run(package, lambda arguments: session.run(None, feed(session, arguments)))
+        return exported_forward(package, lambda arguments: session.run(None, feed(session, arguments)))
 
 
 def export(region: Region, module: nn.Module, package: Path) -> None:
@@ -103,7 +103,7 @@ def feed(session: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     return dict(zip((value.name for value in session.get_inputs()), arrays, strict=True))
 
 
-def exported_run(package: Path, run: Callable[[tuple[Any, ...]], Sequence[Any]]) -> Run:
+def exported_forward(package: Path, run: Callable[[tuple[Any, ...]], Sequence[Any]]) -> Forward:
     """Wrap `run`, which maps a region's arguments to a flat list of arrays, to return the region's own outputs."""
     tree = pytree.treespec_loads((package / _OUTPUTS_FILE).read_text())
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from torch import nn
 from torch.utils import _pytree as pytree
 
-from zoofleet.worker.plans.engines.base import Run
-from zoofleet.worker.plans.engines.onnx_runtime import MODEL_FILE, OnnxEngine, exported_run
+from zoofleet.worker.plans.engines.base import Forward
+from zoofleet.worker.plans.engines.onnx_runtime import MODEL_FILE, OnnxEngine, exported_forward
 from zoofleet.worker.runtime.device.openvino_cpu import CompiledGraph
 
 __all__ = ["OpenVinoEngine"]
@@ -18,9 +18,9 @@ __all__ = ["OpenVinoEngine"]
 class OpenVinoEngine(OnnxEngine):
     """Runs the package of `OnnxEngine` in bfloat16."""
 
-    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Forward:
         """Compile the graph."""
         graph = CompiledGraph(package / MODEL_FILE, threads)
-        return exported_run(
+        return exported_forward(
             package, lambda given: graph.run([x.contiguous().numpy() for x in pytree.tree_leaves(given)])
         )

@@ -9,7 +9,7 @@ from typing import Final
 
 from torch import nn
 
-from zoofleet.worker.plans.engines.base import Engine, Run
+from zoofleet.worker.plans.engines.base import Engine, Forward
 from zoofleet.worker.plans.engines.graphs import GraphEngine
 from zoofleet.worker.plans.engines.int8 import Int8Engine
 from zoofleet.worker.plans.engines.onnx_runtime import OnnxEngine
@@ -20,7 +20,7 @@ __all__ = ["ENGINES"]
 
 
 class _EagerEngine(Engine):
-    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Forward:
         return module()
 
 

@@ -28,7 +28,7 @@ from zoofleet.models.ops._convolution import (
     pack_weights,
 )
 from zoofleet.models.resnet import BasicBlock, Bottleneck, ResNet
-from zoofleet.worker.plans.engines.base import Engine, Run
+from zoofleet.worker.plans.engines.base import Engine, Forward
 
 __all__ = ["WinogradEngine"]
 
@@ -52,7 +52,7 @@ class WinogradEngine(Engine):
         """Return whether the region has a convolution that the kernels support, other than a patch embedding."""
         return any(_is_replaceable(conv) and conv.in_channels >= _MIN_CHANNELS for conv in module.modules())
 
-    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Forward:
         """Return the region with its convolutions replaced."""
         holder = nn.Sequential(module())  # the region may itself be a convolution
         _rewrite(holder)

@@ -34,7 +34,7 @@ __all__ = ["expected_bytes", "loading_stream", "make_runner", "memory_bytes", "r
 _BLANK_SIDE: Final = 64
 """Side in pixels of the blank warm-up images. RAFT and the presets enlarge them to the size that they need."""
 
-_drawing: Final = threading.Lock()
+_rng_lock: Final = threading.Lock()
 
 
 def make_runner(name: ModelName, device: torch.device, config: WorkerConfig) -> Runner[Any]:
@@ -126,7 +126,7 @@ def _build(name: ModelName, device: torch.device) -> nn.Module:
     if name.weights_info is not None:
         return load_model(name.builder, get_model_weights(name.builder).named(name.weights), **arguments)
     # Random weights come from torch's global generator, so build one model at a time.
-    with _drawing, torch.random.fork_rng(devices=[]):
+    with _rng_lock, torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         return get_model(name.builder, weights=None, **arguments, progress=False)
 

@@ -261,7 +261,7 @@ class Residency:
         resident = self._loaded(name)
         if resident.pinned:
             raise FailedPreconditionError(f"{name} is pinned; unpin it first")
-        freed = await asyncio.shield(self._retire(resident))  # finish unloading even if the caller is cancelled
+        freed = await asyncio.shield(self._start_unload(resident))  # finish unloading even if the caller is cancelled
         if self._tier is not None and self._tier.take(name) is not None:
             await self._release_memory()
         return freed
@@ -295,7 +295,7 @@ class Residency:
     async def _evict_idle(self, keep: ModelName) -> bool:
         for resident in self._residents.values():
             if not (resident.use_count or resident.pinned or resident.name == keep):
-                await asyncio.shield(self._retire(resident))
+                await asyncio.shield(self._start_unload(resident))
                 return True
         return False
 
@@ -386,7 +386,7 @@ class Residency:
                 victims = self._victims(size, name)
                 if victims is not None:
                     self._reserved[name] = size
-                    await asyncio.gather(*(asyncio.shield(self._retire(resident)) for resident in victims))
+                    await asyncio.gather(*(asyncio.shield(self._start_unload(resident)) for resident in victims))
                     return
                 pinned = sum(r.memory_bytes for r in self._residents.values() if r.pinned)
                 loading = [task for other, task in self._loading.items() if other in self._reserved]
@@ -403,7 +403,7 @@ class Residency:
         for resident in holders:
             if size > self._host_budget and not resident.pinned:
                 size -= resident.runner.process_host_bytes
-                self._retire(resident)
+                self._start_unload(resident)
 
     def _victims(self, size: int, *coming: ModelName) -> list[Resident] | None:
         """Return the models to evict so that `size` more bytes fit; None if pinned and loading models prevent that.
@@ -434,9 +434,9 @@ class Residency:
     def _make_room_for_activations(self) -> None:
         """Evict the least recently used models if a forward pass has turned out to need their memory."""
         for resident in (self._victims(0) or [])[: len(self._residents) - 1]:  # keep the model that just ran
-            self._retire(resident)
+            self._start_unload(resident)
 
-    def _retire(self, resident: Resident) -> asyncio.Task[int]:
+    def _start_unload(self, resident: Resident) -> asyncio.Task[int]:
         if resident.unloading is None:
             resident.unloading = asyncio.create_task(self._unload(resident))
         return resident.unloading

@@ -21,7 +21,7 @@ __all__ = ["Activations"]
 _SHAPES: Final = 1024
 """Maximum input shapes whose measurements are kept; the oldest are dropped. Detector inputs come in any size."""
 
-_RUNS: Final = 2
+_MEASUREMENTS: Final = 2
 """Measurements per shape. The minimum is used, because on a CPU a measurement includes other threads' allocations."""
 
 _RESET_PEAK: Final = "5"
@@ -66,9 +66,9 @@ class Activations:
         """Remember that a forward pass of `count` items has taken `size` bytes."""
         before = self.most(model)
         with self._lock:
-            least, runs = self._taken.pop((model, plan, key, count), (size, 0))
-            self._taken[model, plan, key, count] = (min(least, size), runs + 1)
-            if runs + 1 >= _RUNS:
+            least, repeats = self._taken.pop((model, plan, key, count), (size, 0))
+            self._taken[model, plan, key, count] = (min(least, size), repeats + 1)
+            if repeats + 1 >= _MEASUREMENTS:
                 self._known.setdefault((model, plan), []).append((count, *key))
             while len(self._taken) > _SHAPES:
                 forgotten, _ = self._taken.popitem(last=False)

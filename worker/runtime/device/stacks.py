@@ -140,13 +140,13 @@ class Stacked(Sequence[Mapping[str, Tensor]]):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Apart(Stacked):
+class PerItemOutputs(Stacked):
     """A batch's single large output, kept as one tensor per item because shapes differ. `tensors` is keyed by index."""
 
     name: str = ""
 
     @classmethod
-    def of(cls, name: str, tensors: Sequence[Tensor]) -> Apart:
+    def of(cls, name: str, tensors: Sequence[Tensor]) -> PerItemOutputs:
         """Wrap one tensor per item, without copying."""
         return cls({str(item): tensor for item, tensor in enumerate(tensors)}, range(len(tensors) + 1), name)
 
@@ -161,9 +161,11 @@ class Apart(Stacked):
             raise KeyError(name)
         return self.tensors[str(item)]
 
-    def followed_by(self, others: Sequence[Stacked]) -> Apart:
+    def followed_by(self, others: Sequence[Stacked]) -> PerItemOutputs:
         """Concatenate the items of several batches, without copying their tensors."""
-        return Apart.of(self.name, [tensor for outputs in (self, *others) for tensor in outputs.tensors.values()])
+        return PerItemOutputs.of(
+            self.name, [tensor for outputs in (self, *others) for tensor in outputs.tensors.values()]
+        )
 
 
 class Row(Mapping[str, Tensor]):

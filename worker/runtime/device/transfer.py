@@ -155,7 +155,7 @@ class SlabTransfer(Transfer):
     depth = 2
 
     def __init__(self) -> None:
-        self._down: list[Tensor] = []  # idle slabs
+        self._idle_download_slabs: list[Tensor] = []
 
     @abstractmethod
     def allocate(self, nbytes: int) -> Tensor:
@@ -173,7 +173,7 @@ class SlabTransfer(Transfer):
     def record(self) -> Event:
         """Return an event that completes when all work queued on the device so far is done."""
 
-    def is_away(self, tensor: Tensor) -> bool:
+    def is_on_device(self, tensor: Tensor) -> bool:
         """Return whether a tensor is on the device."""
         return tensor.device.type != "cpu"
 
@@ -191,12 +191,12 @@ class SlabTransfer(Transfer):
 
     def to_host(self, outputs: _Outputs) -> Callable[[], _Outputs]:
         """Pack the outputs into one contiguous byte tensor, and start copying it to the host."""
-        tensors = [value for output in outputs for value in output.values() if self.is_away(value)]
+        tensors = [value for output in outputs for value in output.values() if self.is_on_device(value)]
         tensors.sort(key=lambda tensor: -tensor.element_size())  # keeps each tensor aligned for its dtype
         if not tensors:
             return lambda: outputs
         packed = torch.cat([tensor.contiguous().flatten().view(torch.uint8) for tensor in tensors])
-        buffer = self._down.pop() if self._down else None
+        buffer = self._idle_download_slabs.pop() if self._idle_download_slabs else None
         if buffer is None or buffer.nbytes < packed.nbytes:
             buffer = self.allocate(packed.nbytes)
         self.download(packed, buffer[: packed.nbytes])
@@ -205,10 +205,11 @@ class SlabTransfer(Transfer):
         def wait() -> _Outputs:
             done.synchronize()
             # Clone, because outputs live until their items are finished, and the slab must be reused sooner.
-            runs = torch.split(buffer[: packed.nbytes].clone(), [tensor.nbytes for tensor in tensors])
-            self._down.append(buffer)
+            pieces = torch.split(buffer[: packed.nbytes].clone(), [tensor.nbytes for tensor in tensors])
+            self._idle_download_slabs.append(buffer)
             hosts = {
-                id(tensor): run.view(tensor.dtype).view(tensor.shape) for tensor, run in zip(tensors, runs, strict=True)
+                id(tensor): piece.view(tensor.dtype).view(tensor.shape)
+                for tensor, piece in zip(tensors, pieces, strict=True)
             }
             return [{name: hosts.get(id(value), value) for name, value in output.items()} for output in outputs]
 

@@ -24,7 +24,7 @@ _SCRATCH_BYTES: Final = 4 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class JpegLayout:
+class JpegGeometry:
     """How the JPEG files of one size and orientation become inputs.
 
     Attributes:
@@ -46,8 +46,8 @@ class JpegLayout:
     @classmethod
     def of(
         cls, header: tuple[int, int, int], min_side: int | None, resizing_of: Callable[[Size, Size], Resizing | None]
-    ) -> JpegLayout | None:
-        """Return the layout for an entry of `jpeg_headers`, or None if `Runner.resizing` returns None."""
+    ) -> JpegGeometry | None:
+        """Return the geometry for an entry of `jpeg_headers`, or None if `Runner.resizing` returns None."""
         height, width, orientation = header
         factor = reduction_factor(height, width, min_side)
         rows, columns = -(-height // factor), -(-width // factor)
@@ -59,25 +59,25 @@ class JpegLayout:
 
 
 def decode_run(
-    files: Sequence[bytes], layouts: Sequence[JpegLayout], *, pin_memory: bool
+    files: Sequence[bytes], geometries: Sequence[JpegGeometry], *, pin_memory: bool
 ) -> list[BufferedImage | None]:
     """Return the input of each file, or None for a file that the decoder rejects or warns about."""
     # Decoding evicts the CPU's caches, which makes Python several times slower. So all other work is done before or
     # after the decoding loop.
-    sizes = [(layout.resizing.height, layout.resizing.width) for layout in layouts]
+    sizes = [(geometry.resizing.height, geometry.resizing.width) for geometry in geometries]
     order = sorted(range(len(files)), key=sizes.__getitem__)  # inputs of one size then reach the device in one copy
-    ordered = [layouts[index] for index in order]
+    ordered = [geometries[index] for index in order]
     *targets, total = accumulate([3 * sizes[index][0] * sizes[index][1] for index in order], initial=0)
     sources, scratch_bytes = _scratch_offsets(ordered)
     scratch, buffer = np.empty(scratch_bytes, np.uint8), new_buffer(total, pin_memory=pin_memory)
     jobs = [
-        (source, target, *layout.decoded, layout.orientation, *layout.resizing)
-        for source, target, layout in zip(sources, targets, ordered, strict=True)
+        (source, target, *geometry.decoded, geometry.orientation, *geometry.resizing)
+        for source, target, geometry in zip(sources, targets, ordered, strict=True)
     ]
     resize, free = ResizeJobs(jobs, scratch, buffer), scratch.data
     steps = [
-        (files[index], *(layout.decoded if layout.reduced_size else (0, 0)), free[source:])
-        for index, layout, source in zip(order, ordered, sources, strict=True)
+        (files[index], *(geometry.decoded if geometry.reduced_size else (0, 0)), free[source:])
+        for index, geometry, source in zip(order, ordered, sources, strict=True)
     ]
     decoded = []
     for start, end in pairwise([at for at, source in enumerate([*sources, 0]) if not source]):
@@ -89,14 +89,14 @@ def decode_run(
         resize.run(start, end)
     images: list[BufferedImage | None] = [None] * len(files)
     for index, target, pixels in zip(order, targets, decoded, strict=True):
-        if pixels is not None and pixels.shape[:2] == layouts[index].decoded:
+        if pixels is not None and pixels.shape[:2] == geometries[index].decoded:
             images[index] = BufferedImage(buffer, target, sizes[index])
     return images
 
 
-def _scratch_offsets(layouts: Sequence[JpegLayout]) -> tuple[list[int], int]:
+def _scratch_offsets(geometries: Sequence[JpegGeometry]) -> tuple[list[int], int]:
     """Return each image's offset in the scratch buffer, wrapping to 0 when it is full, and the buffer's size."""
-    lengths = [3 * layout.decoded[0] * layout.decoded[1] for layout in layouts]
+    lengths = [3 * geometry.decoded[0] * geometry.decoded[1] for geometry in geometries]
     size, offsets, end = max(min(sum(lengths), _SCRATCH_BYTES), *lengths), [], 0
     for length in lengths:
         offsets.append(end if end + length <= size else 0)

@@ -71,7 +71,7 @@ class Adaptation:
     def __init__(self, outputs: Mapping[str, Tensor], config: CustomConfig, report: Mapping[str, Any]) -> None:
         self.config, self.steps, self.is_single = config, Steps(), False
         self.notes: list[str] = []
-        self._outputs = layouts.chosen(outputs, self._recipe)
+        self._outputs = layouts.selected_outputs(outputs, self._recipe)
         self._report = report
         given = config.preprocessing
         self._size = given.input_size or 0, given.input_width or given.input_size or 0
@@ -130,14 +130,16 @@ class Adaptation:
             self.notes.append("the model has one logit, so its score is a sigmoid")
 
     def _class_token(self) -> None:
-        name = layouts.only(self._outputs, self._recipe, lambda each: each.ndim == 3, "(N, T, D)", "last_hidden")
+        name = layouts.single_output(
+            self._outputs, self._recipe, lambda each: each.ndim == 3, "(N, T, D)", "last_hidden"
+        )
         self.steps.outputs[name] = self.steps.take(name, 0, axis=1)
         self._read_as("embedding", name)
         self.notes.append(f"the embedding is the first token of {name!r}")
 
     def _label_map(self) -> None:
         fits = {name: each for name, each in self._outputs.items() if each.ndim == 4} or self._outputs
-        name = layouts.only(fits, self._recipe, lambda each: each.ndim in (3, 4), "(N, C, h, w)", "logit")
+        name = layouts.single_output(fits, self._recipe, lambda each: each.ndim in (3, 4), "(N, C, h, w)", "logit")
         output, ending = self._outputs[name], self._ending(name)
         value: Value = name
         if output.ndim == 3:
@@ -254,7 +256,9 @@ class Adaptation:
             self.notes.append("the graph does not select among its rows, so NMS is applied to them")
 
     def _rt_detr(self) -> None:
-        name = layouts.only(self._outputs, self._recipe, lambda each: each.ndim == 3, "(N, Q, 6) or (N, Q, 4 + C)")
+        name = layouts.single_output(
+            self._outputs, self._recipe, lambda each: each.ndim == 3, "(N, Q, 6) or (N, Q, 4 + C)"
+        )
         output, add, classes = self._outputs[name], self.steps, len(self.config.categories)
         has_all_scores = output.shape[2] != 6 or self._ending(name).values == "sigmoid"
         if (has_all_scores and output.shape[2] != 4 + classes) or not layouts.within(output[..., :5], 0, 1):

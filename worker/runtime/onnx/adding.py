@@ -106,11 +106,11 @@ async def add(
     config = replace(config, preprocessing=_with_input(given, report["shape"]))
     config.preprocessing.check_onnx(model.info.task)
     report["trial_size"] = OnnxInput(config.preprocessing).placement(*TRIAL_SIZE[::-1]).input_size
-    found = await _in_thread(_try, folder, model, config, report, worker, None)
+    found = await _in_thread(_test_and_store, folder, model, config, report, worker, None)
     if isinstance(found, Adaptation):
         steps = dataclasses.asdict(found.steps)
         await child.run(folder, request | {"steps": steps}, 5 * size, threads=1)
-        found = await _in_thread(_try, folder, model, config, report, worker, found)
+        found = await _in_thread(_test_and_store, folder, model, config, report, worker, found)
     added: Added
     added, config = found
     note = _UNVERIFIED
@@ -177,7 +177,7 @@ def _with_input(given: Preprocessing, shape: Sequence[int]) -> Preprocessing:
     return replace(given, input_size=rows, input_width=input_width, grayscale=given.grayscale or channels == 1)
 
 
-def _try(
+def _test_and_store(
     folder: Path, model: ModelName, config: CustomConfig, report: Any, worker: WorkerConfig, applied: Adaptation | None
 ) -> tuple[Added, CustomConfig] | Adaptation:
     """Run the checked graph, store it, and return its measurements and config.

@@ -78,13 +78,13 @@ def run_batch(
         padded.append(padded[-1][-1:].expand(batch_size - count, -1, -1, -1))
 
     def fill(batch: Tensor) -> None:
-        layout = torch.contiguous_format if batch.is_contiguous() else torch.channels_last
+        memory_format = torch.contiguous_format if batch.is_contiguous() else torch.channels_last
         if table is None or batch.dtype == torch.uint8:
             copy_stacks(padded, batch)
         elif bgr:
-            look_up([stack.flip(1) for stack in padded], table.flip(0), layout, batch)
+            look_up([stack.flip(1) for stack in padded], table.flip(0), memory_format, batch)
         else:
-            look_up(padded, table, layout, batch)
+            look_up(padded, table, memory_format, batch)
 
     shape = (max(count, batch_size), *padded[0].shape[1:])
     return process.run(shape, fill, outputs, table, bgr=bgr, min_score=min_score)
@@ -120,7 +120,7 @@ class _OnnxRunner(Runner[Any]):
         self._pixels_per_second = 0.0  # the highest rate of a run on the CPU
         self._fallback: str | None = None
         self._kernels = self.process.kernels
-        self._show_engine()
+        self._sync_plans_with_engine()
 
     @property
     def min_side(self) -> int:
@@ -178,7 +178,7 @@ class _OnnxRunner(Runner[Any]):
             _log.warning("%s: %s", self.name, message)
             self.serve_fast(None, state=PlanState.FAILED, message=message)
 
-    def _show_engine(self) -> None:
+    def _sync_plans_with_engine(self) -> None:
         """Update the plans' status if the process has changed its engine or its device."""
         if (fallback := self.process.fallback) != self._fallback:
             self._fallback = fallback
@@ -230,7 +230,7 @@ class _OnnxRunner(Runner[Any]):
             try:
                 return self._outputs_in(self.process, batch, min_score)
             finally:
-                self._show_engine()
+                self._sync_plans_with_engine()
         if (fast := self._fast) is None or fast.fallback:
             raise UnavailableError(fast.fallback if fast else "its process has ended")
         try:

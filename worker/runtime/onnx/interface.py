@@ -45,7 +45,7 @@ def adapt_inputs(model: onnx.ModelProto) -> dict[str, Any]:
     constants = {tensor.name for tensor in graph.initializer}
     inputs = [value for value in graph.input if value.name not in constants]
     ranked = sorted(inputs, key=lambda value: (value.name in (_SIZES, _MASK), len(_shape(value)) != 4))
-    if not 1 <= len(ranked) <= 2 or not all(_is_constant(other, ranked[0]) for other in ranked[1:]):
+    if not 1 <= len(ranked) <= 2 or not all(_follows_from_shape(other, ranked[0]) for other in ranked[1:]):
         names = ", ".join(repr(value.name[:80]) for value in inputs[:8])
         raise InvalidArgumentError(
             f"the model has {len(inputs)} inputs ({names}); accepted: the images, and optionally {_SIZES} or "
@@ -101,7 +101,7 @@ def _shape(value: onnx.ValueInfoProto) -> list[int]:
     return [max(axis.dim_value, 0) for axis in tensor.shape.dim] if tensor.HasField("shape") else [0] * 4
 
 
-def _is_constant(other: onnx.ValueInfoProto, image: onnx.ValueInfoProto) -> bool:
+def _follows_from_shape(other: onnx.ValueInfoProto, image: onnx.ValueInfoProto) -> bool:
     """Return whether a second input can be computed from the image's shape.
 
     A size input with an unknown name qualifies only for square images, because the order of its sides is unknown.

@@ -21,14 +21,14 @@ __all__ = [
     "MAX_LABELS",
     "Layout",
     "check_tensor_bytes",
-    "chosen",
     "detr_names",
     "is_vector",
     "layout_of",
     "numbered",
-    "only",
     "refusal",
     "scores_name",
+    "selected_outputs",
+    "single_output",
     "too_many_labels",
     "within",
     "yolo_parts",
@@ -64,14 +64,14 @@ def layout_of(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> La
     Raises:
         InvalidArgumentError: the outputs' shapes or values do not fit the convention, or several outputs fit.
     """
-    outputs = chosen(outputs, recipe)
+    outputs = selected_outputs(outputs, recipe)
     layout = _CHECKS[recipe.outputs](outputs, recipe, config)
     if layout.classes > MAX_CATEGORIES:
         raise refusal(outputs, recipe, f"that is {layout.classes} classes, and at most {MAX_CATEGORIES} are accepted")
     return layout
 
 
-def chosen(outputs: _Outputs, recipe: OnnxRecipe) -> _Outputs:
+def selected_outputs(outputs: _Outputs, recipe: OnnxRecipe) -> _Outputs:
     """Return the outputs that a recipe names, or else all. Raise InvalidArgumentError if one is missing or has NaN."""
     if unknown := [name for name in recipe.output_names if name not in outputs]:
         raise InvalidArgumentError(f"the model has no output {unknown[0]!r}; it has {_listed(outputs)}", "output_names")
@@ -107,7 +107,9 @@ def too_many_labels(count: int) -> str:
     return f"that is {count} classes, and at most {MAX_LABELS} are accepted; for more, add the model as onnx_tensors"
 
 
-def only(outputs: _Outputs, recipe: OnnxRecipe, fits: Callable[[Tensor], bool], shape: str, *hints: str) -> str:
+def single_output(
+    outputs: _Outputs, recipe: OnnxRecipe, fits: Callable[[Tensor], bool], shape: str, *hints: str
+) -> str:
     """Return the name of the only output that `fits`. If several do, pick the one whose name contains a hint.
 
     Raises InvalidArgumentError unless exactly one remains. `shape` describes the expected output in the message.
@@ -127,7 +129,7 @@ def within(values: Tensor, low: float, high: float) -> bool:
     return bool(((values >= low - _ROUNDING) & (values <= high + _ROUNDING)).all())
 
 
-def _counted(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig, classes: int) -> int:
+def _checked_class_count(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig, classes: int) -> int:
     if len(config.categories) not in (0, classes):
         raise refusal(outputs, recipe, f"that is {classes} classes, but {len(config.categories)} are named")
     return classes
@@ -135,7 +137,7 @@ def _counted(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig, classe
 
 def scores_name(outputs: _Outputs, recipe: OnnxRecipe) -> str:
     """Return the name of the output that has a classifier's scores."""
-    return only(outputs, recipe, is_vector, "(N, C)", "logit", "prob")
+    return single_output(outputs, recipe, is_vector, "(N, C)", "logit", "prob")
 
 
 def _scores(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layout:
@@ -153,18 +155,20 @@ def _scores(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layo
             "the softmax of one value is always 1. If it is a logit, set activation to sigmoid; "
             "if it is a probability, use probabilities",
         )
-    return Layout((name,), _counted(outputs, recipe, config, scores.shape[1]))
+    return Layout((name,), _checked_class_count(outputs, recipe, config, scores.shape[1]))
 
 
 def _embedding(outputs: _Outputs, recipe: OnnxRecipe, _config: CustomConfig) -> Layout:
     shape = "(N, D)"
     if any(output.ndim == 3 for output in outputs.values()) and not any(map(is_vector, outputs.values())):
         shape += "; if the model's first token is a class token, use class-token"
-    return Layout((only(outputs, recipe, is_vector, shape),), 0)
+    return Layout((single_output(outputs, recipe, is_vector, shape),), 0)
 
 
 def _label_map(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layout:
-    name = only(outputs, recipe, lambda output: output.ndim == 4 and output.numel() > 0, "(N, C, h, w)", "logit")
+    name = single_output(
+        outputs, recipe, lambda output: output.ndim == 4 and output.numel() > 0, "(N, C, h, w)", "logit"
+    )
     classes = outputs[name].shape[1]
     if recipe.outputs == "final-labels":
         labels, count = outputs[name], len(config.categories)
@@ -173,15 +177,15 @@ def _label_map(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> L
         return Layout((name,), count)
     if classes > MAX_LABELS:
         raise refusal(outputs, recipe, too_many_labels(classes))
-    return Layout((name,), _counted(outputs, recipe, config, classes))
+    return Layout((name,), _checked_class_count(outputs, recipe, config, classes))
 
 
 def yolo_parts(outputs: _Outputs, recipe: OnnxRecipe, shape: str) -> tuple[tuple[str, ...], int]:
     """Return the output names of the detections and any mask prototypes, and the mask or keypoint values per box."""
-    name = only(outputs, recipe, lambda output: output.ndim == 3, shape)
+    name = single_output(outputs, recipe, lambda output: output.ndim == 3, shape)
     if recipe.keypoint_shape or not any(output.ndim == 4 for output in outputs.values()):
         return (name,), math.prod(recipe.keypoint_shape) if recipe.keypoint_shape else 0
-    prototypes = only(outputs, recipe, lambda output: output.ndim == 4, "mask prototypes (N, M, h, w)")
+    prototypes = single_output(outputs, recipe, lambda output: output.ndim == 4, "mask prototypes (N, M, h, w)")
     return (name, prototypes), outputs[prototypes].shape[1]
 
 
@@ -227,9 +231,13 @@ def detr_names(outputs: _Outputs, recipe: OnnxRecipe) -> tuple[str, str]:
     if len(recipe.output_names) == 2:
         logits, boxes = recipe.output_names
     else:
-        boxes = only(outputs, recipe, lambda output: output.shape[2:] == (4,), "boxes (N, Q, 4)", "box", "dets")
+        boxes = single_output(
+            outputs, recipe, lambda output: output.shape[2:] == (4,), "boxes (N, Q, 4)", "box", "dets"
+        )
         others = {name: output for name, output in outputs.items() if name != boxes}
-        logits = only(others or outputs, recipe, lambda output: output.ndim == 3, "(N, Q, C)", "logit", "label")
+        logits = single_output(
+            others or outputs, recipe, lambda output: output.ndim == 3, "(N, Q, C)", "logit", "label"
+        )
     shape, is_softmax = outputs[logits].shape, recipe.outputs == "detr"
     if logits == boxes or len(shape) != 3 or outputs[boxes].shape != (*shape[:2], 4) or shape[2] <= is_softmax:
         raise refusal(outputs, recipe, "it needs logits (N, Q, C) and then boxes (N, Q, 4)")
@@ -243,7 +251,7 @@ def _detr(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layout
         raise refusal(outputs, recipe, "its boxes are not centers and sizes from 0 to 1")
     if any(output.shape[:2] == shape[:2] and output.ndim == 4 for output in outputs.values()):
         raise refusal(outputs, recipe, "DETR's masks and keypoints are not supported; to ignore them, set output_names")
-    return Layout((logits, boxes), _counted(outputs, recipe, config, shape[2] - is_softmax))
+    return Layout((logits, boxes), _checked_class_count(outputs, recipe, config, shape[2] - is_softmax))
 
 
 def check_tensor_bytes(outputs: Iterable[Tensor]) -> None:

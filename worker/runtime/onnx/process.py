@@ -82,8 +82,8 @@ _LOAD_SECONDS: Final = 120.0
 
 _SUSPECT_FACTOR: Final = 20
 _SUSPECT_SECONDS: Final = 5.0
-"""After a timeout, runs get a shorter time limit: `_SUSPECT_FACTOR` times the model's slowest successful run, scaled to
-the input's size, but at least `_SUSPECT_SECONDS`."""
+"""After a timeout, calls get a shorter time limit: `_SUSPECT_FACTOR` times the model's slowest successful call, scaled
+to the input's size, but at least `_SUSPECT_SECONDS`."""
 
 _SUSPECT_TIMEOUTS: Final = 10
 """How long the shorter time limit lasts, in multiples of `onnx_timeout`. It keeps a model that hangs on many items from
@@ -106,7 +106,7 @@ class _LostError(Exception):
         self.is_transient = is_transient
 
 
-class _LastRun(threading.local):
+class _LastCall(threading.local):
     seconds = 0.0
 
 
@@ -204,7 +204,7 @@ def expected_bytes(size: int, device: torch.device) -> int:
 class ModelProcess:
     """An ONNX model in its process. Several threads may run batches at once.
 
-    If the process dies during a run, another run may have caused it, so the run is retried once, alone in a new
+    If the process dies during a call, another call may have caused it, so the call is retried once, alone in a new
     process. On a GPU, each new process first runs a trial batch. The model falls back to the CPU only if the CUDA
     provider can never run it.
 
@@ -220,7 +220,7 @@ class ModelProcess:
 
     Attributes:
         fallback: why the model runs on the CPU although the device is a GPU. Otherwise empty.
-        kernels: whether the last run has used Zoofleet's kernels.
+        kernels: whether the last call has used Zoofleet's kernels.
         has_cuda: whether the installed ONNX Runtime has the CUDA provider.
 
     Raises:
@@ -270,12 +270,12 @@ class ModelProcess:
         self._most_values = math.prod(trial)
         self._turns = threading.Condition()
         self._free = list(range(_CHANNELS))
-        self._exclusive = 0  # runs that have, or wait for, all channels
-        self._is_serial = False  # set once concurrent runs have exceeded the memory limit
+        self._exclusive = 0  # calls that have, or wait for, all channels
+        self._is_serial = False  # set once concurrent calls have exceeded the memory limit
         self._slowest = 0.0  # seconds per input value
         self._suspect_until = 0.0
         self._starting = threading.Lock()
-        self._last_run = _LastRun()
+        self._last_call = _LastCall()
         try:
             self._child = self._start(math.inf)
         except _LostError as lost:
@@ -291,12 +291,12 @@ class ModelProcess:
 
     @property
     def cpu_seconds(self) -> float:
-        """Seconds of the calling thread's last run: CPU time if the model has one thread, otherwise elapsed time."""
-        return self._last_run.seconds
+        """Seconds of the calling thread's last call: CPU time if the model has one thread, otherwise elapsed time."""
+        return self._last_call.seconds
 
     @property
     def host_bytes(self) -> int:
-        """The resident memory of the process after its last run, and the buffers that are kept for its outputs."""
+        """The resident memory of the process after its last call, and the buffers that are kept for its outputs."""
         return self._child.memory_bytes + self._buffers.idle_bytes
 
     @property
@@ -308,7 +308,7 @@ class ModelProcess:
         return self._gpu_bytes + activations if self.is_on_gpu else 0
 
     def close(self) -> None:
-        """End the process. Later runs fail."""
+        """End the process. Later calls fail."""
         self._close_file()
         self._child.kill()
 
@@ -331,12 +331,12 @@ class ModelProcess:
             outputs: names of the graph's outputs.
             table: the normalized value of each of the 256 levels of each channel, float32 (3, 256).
             bgr: whether the model takes its channels in B, G, R order.
-            min_score: if given, a run on a GPU omits the `anchors` that score below it in every image of the batch.
+            min_score: if given, a call on a GPU omits the `anchors` that score below it in every image of the batch.
 
         Raises:
             InvalidArgumentError: the model fails on this input.
-            DeadlineExceededError: the run exceeds the time limit.
-            ResourceExhaustedError: the run exceeds the memory limit. With `retry_after`, memory is short at the moment.
+            DeadlineExceededError: it exceeds the time limit.
+            ResourceExhaustedError: it exceeds the memory limit. With `retry_after`, memory is short at the moment.
             InternalError: the process crashed twice.
             UnavailableError: the GPU failed twice on this batch.
             DeviceLostError: the GPU now also fails on the trial batch.
@@ -348,13 +348,13 @@ class ModelProcess:
         attempt = functools.partial(self._attempt, request, fill, table, limit)
         try:
             try:
-                with self._turn(limit, is_exclusive=self._is_serial) as index:
+                with self._reserve_channel(limit, is_exclusive=self._is_serial) as index:
                     return attempt(index)
             except _LostError as lost:
                 if lost.cause == "timeout":
                     raise
                 is_too_large = lost.cause == "memory" and not lost.is_transient
-            with self._turn(limit, is_exclusive=True) as index:
+            with self._reserve_channel(limit, is_exclusive=True) as index:
                 results = attempt(index)
             self._is_serial |= is_too_large
             return results
@@ -362,8 +362,8 @@ class ModelProcess:
             raise self._error(lost, "running") from None
 
     @contextlib.contextmanager
-    def _turn(self, limit: float, *, is_exclusive: bool) -> Iterator[int]:
-        """Reserve a free channel and yield its index. With `is_exclusive`, wait until no other run is active."""
+    def _reserve_channel(self, limit: float, *, is_exclusive: bool) -> Iterator[int]:
+        """Reserve a free channel and yield its index. With `is_exclusive`, wait until no other call is active."""
 
         def is_due() -> bool:
             return len(self._free) == _CHANNELS if is_exclusive else bool(self._free) and not self._exclusive
@@ -402,8 +402,8 @@ class ModelProcess:
         if began < self._suspect_until:
             timeout = min(timeout, max(_SUSPECT_SECONDS, _SUSPECT_FACTOR * self._slowest * values))
         with contextlib.suppress(OSError):  # if the process has ended, `answer` reports it
-            layout = {"is_bytes": table is not None, "is_channels_last": is_channels_last}
-            channel.end.send(json.dumps(request | layout).encode())
+            input_format = {"is_bytes": table is not None, "is_channels_last": is_channels_last}
+            channel.end.send(json.dumps(request | input_format).encode())
         try:
             answer = child.answer(channel, min(began + timeout, limit))
         except _LostError as lost:
@@ -417,7 +417,7 @@ class ModelProcess:
             )
         self._slowest = max(self._slowest, (time.monotonic() - began) / values)
         self._most_values = max(self._most_values, values)
-        self._last_run.seconds = answer["seconds"]
+        self._last_call.seconds = answer["seconds"]
         if answer["kernels"]:
             self.kernels = KernelReport(*answer["kernels"])
         views = [channel.view(*output) for output in answer["outputs"]]
@@ -489,7 +489,7 @@ class ModelProcess:
         return None
 
     def _lose(self, child: _Child, cause: _Cause) -> None:
-        if child.kill():  # true only for the first run that notices the loss
+        if child.kill():  # true only for the first call that notices the loss
             FAILURES[cause] += 1
             _log.warning("the process of %s has ended (%s); the next run starts a new one", self._name, cause)
 

@@ -88,13 +88,13 @@ def _open(settings: dict[str, Any], report: dict[str, Any]) -> Session:
             raise
         on_cpu = CpuSession(graph, threads)
         # If the trial also fails on the CPU, the model just rejects an all-zero input, so it stays on the GPU.
-        if session is None or is_unsupported(error) or _runs(on_cpu, trial):
+        if session is None or is_unsupported(error) or _can_run(on_cpu, trial):
             report["fallback"] = _fallback_reason(f"the CUDA provider failed: {error}"[:500])
             return on_cpu
     if trial.ndim and settings["measures"]:  # measure on the CPU: other processes change a GPU's free memory
         on_cpu, process = CpuSession(graph, threads), psutil.Process()
         before = process.memory_info().rss
-        _runs(on_cpu, trial)
+        _can_run(on_cpu, trial)
         report["activation_bytes"] = max(process.memory_info().rss - before, 0)
     return session
 
@@ -105,7 +105,7 @@ def _fallback_reason(default: str) -> str:
     return "; ".join(missing) if missing else default
 
 
-def _runs(session: CpuSession, images: np.ndarray) -> bool:
+def _can_run(session: CpuSession, images: np.ndarray) -> bool:
     with contextlib.suppress(Exception):
         return bool(session.run(images.astype(session.dtype), None))
     return False
@@ -171,7 +171,7 @@ def _main() -> None:
         threading.Thread(target=_serve, args=(session, *channel), daemon=True).start()
     channels[0][0].send(json.dumps(report | {"dtype": session.dtype}).encode())
     os.read(0, 1)  # returns when the worker has died
-    os._exit(0)  # do not wait for the threads, because a run may hang
+    os._exit(0)  # do not wait for the threads, because a call may hang
 
 
 if __name__ == "__main__":

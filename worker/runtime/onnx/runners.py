@@ -98,8 +98,8 @@ class _Detector(_OnnxRunner, _DetectRunner):
 
     def _detections(self, batch: Sequence[Prepared], outputs: Stacked, items: list[int]) -> OutcomeBatch:
         # Consecutive items can be sliced, which saves copying megabytes.
-        is_run = items[-1] - items[0] == len(items) - 1
-        rows = slice(items[0], items[-1] + 1) if is_run else items
+        is_contiguous = items[-1] - items[0] == len(items) - 1
+        rows = slice(items[0], items[-1] + 1) if is_contiguous else items
         tensors = [tensor[rows] for tensor in outputs.tensors.values()]
         placed = [self._placement(item) for item in batch]
         found = decode(self._recipe.outputs, tensors, len(self.categories), placed[0].input_size, batch[0].limits)

@@ -79,7 +79,7 @@ class FlowRunner(Runner[_FlowOptions]):
         state = state_of(image)
         return made() if state is None else state.input((self._preset_key, size), made)
 
-    def _made(self, image: Image.Image) -> Tensor:
+    def _preprocess(self, image: Image.Image) -> Tensor:
         return self._padded(self._preset.pixels(image))
 
     def _taken(self, inputs: Sequence[Tensor], options: _FlowOptions) -> Prepared:

@@ -34,7 +34,7 @@ from zoofleet.worker.runtime.device.stacks import BufferedImage, Stacked, stacks
 from zoofleet.worker.runtime.device.transfer import transfer_for
 from zoofleet.worker.runtime.images.frame_stacks import resize_frames
 from zoofleet.worker.runtime.images.image_decoding import decode_bounded, full_size_limit
-from zoofleet.worker.runtime.images.jpeg_runs import JpegLayout, Size, decode_run
+from zoofleet.worker.runtime.images.jpeg_runs import JpegGeometry, Size, decode_run
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.video.frame_cache import FrameState, state_of
 from zoofleet.worker.video.frame_stack import FrameStack
@@ -53,7 +53,7 @@ Presets fix the shorter side, so a long strip would grow without bound. This lim
 accept aspect ratios up to 77:1.
 """
 
-_KNOWN_LAYOUTS: Final = 4096
+_KNOWN_GEOMETRIES: Final = 4096
 
 _MAX_INPUT_VALUE: Final = 10.0
 """Maximum absolute value in an input that a client has preprocessed. Published transforms give at most 2.7.
@@ -160,8 +160,8 @@ class Runner(ABC, Generic[_Options]):
     ) -> None:
         self.name = name
         on_cpu = device.type == "cpu"
-        self._layout = self.memory_format if on_cpu else torch.contiguous_format
-        self.module = module.to(memory_format=self._layout)  # type: ignore[call-overload]  # torch's stub lacks it
+        self._device_memory_format = self.memory_format if on_cpu else torch.contiguous_format
+        self.module = module.to(memory_format=self._device_memory_format)  # type: ignore[call-overload]  # torch's stub lacks it
         self.spec = spec_of(name)
         self.categories = self.spec.categories
         self.plans: dict[tuple[int, ...], PlanStatus] = {}
@@ -179,7 +179,7 @@ class Runner(ABC, Generic[_Options]):
         self._transfer = transfer_for(device)
         self._table: Tensor | None = self._transfer.pinned(preset.levels()) if hasattr(preset, "levels") else None
         self._config = config
-        self._layouts: dict[int | None, dict[tuple[int, int, int], JpegLayout | None]] = {}
+        self._geometries: dict[int | None, dict[tuple[int, int, int], JpegGeometry | None]] = {}
         self._batch_size = config.batch_size(kind_of(name).field)
 
     @property
@@ -252,16 +252,16 @@ class Runner(ABC, Generic[_Options]):
         # Leave images near the size limit to `prepare`, which checks it exactly.
         return steps if steps and 2 * steps.resized_height * steps.resized_width < MAX_INPUT_PIXELS else None
 
-    def layouts(self, files: Sequence[bytes], options: _Options, precision: Precision) -> list[JpegLayout | None]:
+    def geometries(self, files: Sequence[bytes], options: _Options, precision: Precision) -> list[JpegGeometry | None]:
         """Return how `prepare_run` treats each image file, or None for one that needs `decode` and `prepare`."""
         headers, limit = jpeg_headers(files), full_size_limit(self._config)
         min_side = self.decoded_side(options, precision)
-        if len(known := self._layouts.setdefault(min_side, {})) > _KNOWN_LAYOUTS:
-            known = self._layouts[min_side] = {}
+        if len(known := self._geometries.setdefault(min_side, {})) > _KNOWN_GEOMETRIES:
+            known = self._geometries[min_side] = {}
         for header in headers:
             if header not in known:
                 is_usable = 0 < header[0] * header[1] <= limit
-                known[header] = JpegLayout.of(header, min_side, self.resizing) if is_usable else None
+                known[header] = JpegGeometry.of(header, min_side, self.resizing) if is_usable else None
         return [known[header] for header in headers]
 
     def held_bytes(self, nbytes: int) -> int:
@@ -273,20 +273,21 @@ class Runner(ABC, Generic[_Options]):
         return 0
 
     def prepare_run(
-        self, files: Sequence[bytes], layouts: Sequence[JpegLayout], options: _Options
+        self, files: Sequence[bytes], geometries: Sequence[JpegGeometry], options: _Options
     ) -> list[Prepared | None]:
         """Decode and prepare several image files in one buffer. A damaged one gets None, and needs `decode`."""
         by_size: dict[Size, Prepared] = {}
 
-        def prepared(image: BufferedImage, layout: JpegLayout) -> Prepared:
+        def prepared(image: BufferedImage, geometry: JpegGeometry) -> Prepared:
             if (like := by_size.get(image.size)) is None:
                 like = by_size[image.size] = self._of_image(image[0], options, self._table)
             shared = like.key, like.max_batch, like.limits, like.table
-            return Prepared(image, layout.image_size, *shared, reduced_size=layout.reduced_size)
+            return Prepared(image, geometry.image_size, *shared, reduced_size=geometry.reduced_size)
 
-        images = decode_run(files, layouts, pin_memory=self._transfer.pin_memory)
+        images = decode_run(files, geometries, pin_memory=self._transfer.pin_memory)
         return [
-            None if image is None else prepared(image, layout) for image, layout in zip(images, layouts, strict=True)
+            None if image is None else prepared(image, geometry)
+            for image, geometry in zip(images, geometries, strict=True)
         ]
 
     def prepare_frames(self, stack: FrameStack, rows: Sequence[int], options: _Options) -> list[Prepared]:
@@ -400,7 +401,7 @@ class Runner(ABC, Generic[_Options]):
     def collate(self, batch: Sequence[Prepared], index: int = 0) -> Tensor:
         """Stack each item's `inputs[index]` to the model's input, float32 (N, ...) on the device."""
         stacks = stacks_of([item.inputs for item in batch], index)
-        return self._transfer.to_device(stacks, self._layout, batch[0].table)
+        return self._transfer.to_device(stacks, self._device_memory_format, batch[0].table)
 
     def _to_device(self, prepared: Prepared) -> Tensor:
         """Copy one item's image, which may have any size, to the device as float (3, H, W)."""
@@ -413,12 +414,12 @@ class Runner(ABC, Generic[_Options]):
         """
 
         def made() -> Tensor:
-            return self._made(image.convert("L").convert("RGB") if self._is_gray else image)
+            return self._preprocess(image.convert("L").convert("RGB") if self._is_gray else image)
 
         state = state_of(image)
         return made() if state is None else state.input(self._preset_key, made)
 
-    def _made(self, image: Image.Image) -> Tensor:
+    def _preprocess(self, image: Image.Image) -> Tensor:
         picture: Tensor = self._preset.pixels(image, pin_memory=self._transfer.pin_memory)
         return picture
 

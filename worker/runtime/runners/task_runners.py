@@ -33,7 +33,7 @@ from zoofleet.models.ops._batches import Resizing
 from zoofleet.models.ops._bytes import resize_like_torch
 from zoofleet.models.ops._encoders import encode_label_maps, paste_batch
 from zoofleet.models.segmentation import Segmenter
-from zoofleet.worker.runtime.device.stacks import Apart, Stacked
+from zoofleet.worker.runtime.device.stacks import PerItemOutputs, Stacked
 from zoofleet.worker.runtime.images.image_decoding import full_size_limit
 from zoofleet.worker.runtime.images.jpeg_runs import Size
 from zoofleet.worker.runtime.images.yuv import resized_from_yuv
@@ -129,7 +129,7 @@ class _SegmentRunner(Runner[NoOptions]):
         return maps
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
-        return Apart.of("label_map", self._label_maps(batch, plan))
+        return PerItemOutputs.of("label_map", self._label_maps(batch, plan))
 
     def _label_maps(self, batch: Sequence[Prepared], plan: Plan) -> list[Tensor]:
         """Return each item's labels, uint8 (H, W) at its reduced size if it has one."""
@@ -150,7 +150,9 @@ class _SegmentRunner(Runner[NoOptions]):
         return LabelMapBatch(maps, self.categories)
 
     def finish(self, prepared: Prepared, raw: Raw, options: NoOptions) -> Outcome:
-        return self.finish_batch([prepared], Apart.of("label_map", [raw["label_map"]]), [0], options).outcome(0)
+        return self.finish_batch([prepared], PerItemOutputs.of("label_map", [raw["label_map"]]), [0], options).outcome(
+            0
+        )
 
 
 class _DetectRunner(Runner[_DetectOptions]):

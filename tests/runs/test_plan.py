@@ -22,7 +22,7 @@ RESUMING = {
     "A remote manifest with `--skip-done` of another output": {"inputs": BUCKET, "skip_done": ["other"]},
     "`--one-recording`": {"inputs": ["a.mp4"], "joined": True},
 }
-WORDS = {Resume.SKIP: "Skips", Resume.TABLE: "Skips", Resume.FOLLOW: "Follows", Resume.NEVER: "Is refused"}
+WORDS = {Resume.SKIP: "Skips", Resume.FOLLOW: "Follows"}
 
 
 @pytest.fixture(autouse=True)
@@ -47,10 +47,11 @@ def plan_of(inputs, out="out", form=None, *, is_local=True, joined=False, **opti
 
 
 def test_the_manual_has_the_table_of_the_plan():
-    outputs, rows = [("out", None), ("out", Format.DELTA), ("s3://bucket/out", None)], []
+    rows = []
     for name, case in RESUMING.items():
-        words = (WORDS[plan_of(out=out, form=form, **case).resume] for out, form in outputs)
-        rows.append(f"| {name} | {' | '.join(words)} |")
+        assert plan_of(form=Format.DELTA, **case).resume is Resume.TABLE
+        assert plan_of(out="s3://bucket/out", **case).resume is Resume.NEVER
+        rows.append(f"| {name} | {WORDS[plan_of(**case).resume]} |")
     assert "\n".join(rows) in (Path(__file__).parents[2] / "docs/outputs.md").read_text()
 
 

@@ -14,7 +14,7 @@ from zoofleet._serving.auth.limits import server_options
 from zoofleet._serving.handlers import SERVER_OPTIONS
 from zoofleet._serving.server.allocator import keep_returning, reuse_message_blocks
 from zoofleet._serving.server.interceptors import interceptors
-from zoofleet._serving.server.lifecycle import LIVENESS, Parts, in_order, serve_until_signal, together
+from zoofleet._serving.server.lifecycle import LIVENESS, BackgroundTasks, in_order, serve_until_signal, together
 from zoofleet._serving.server.listening import listen
 from zoofleet._serving.server.probes import ProbeServer
 from zoofleet._serving.server.services import INFERENCE, MODELS, VISION, add_tools, find_by_name
@@ -36,7 +36,7 @@ from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.fleet.routing import Router
 from zoofleet.scheduler.jobs.dead_letters import DeadLetters
 from zoofleet.scheduler.maintenance.archiver import Archive
-from zoofleet.scheduler.maintenance.reconciler import keep_mended
+from zoofleet.scheduler.maintenance.reconciler import keep_repaired
 from zoofleet.scheduler.manifests.expander import Expander
 from zoofleet.scheduler.monitoring.watchdog import Watchdog
 from zoofleet.scheduler.outputs.writer import PARALLEL, OutputWriter
@@ -133,7 +133,7 @@ class Scheduler:
         )
         find_by_name(self._server)
         self._add_services(queue)
-        self._parts = Parts()
+        self._background = BackgroundTasks()
         self._address = config.address
         self._metrics: MetricsServer | None = None
         self._page: PageServer | None = None
@@ -169,33 +169,33 @@ class Scheduler:
         except ZoofleetError:
             if self._page is not None:
                 await self._page.close()
-                await self._parts.cancel()
+                await self._background.cancel()
             self._probes.close()
             await self._server.stop(None)
             if self._metrics is not None:
                 await self._metrics.close()
             raise
-        self._parts.start("Redis event listener", self._store.listen())
-        self._parts.start("fleet", self._fleet.run())
-        self._parts.start("dispatcher", self._dispatcher.run())
-        self._parts.start("expander", self._expander.run())
-        self._parts.start("stream supervisor", self._supervisor.run())
-        self._parts.start("stream balancer", self._supervisor.balance())
-        self._parts.start("dead letters", self._letters.run())
+        self._background.start("Redis event listener", self._store.listen())
+        self._background.start("fleet", self._fleet.run())
+        self._background.start("dispatcher", self._dispatcher.run())
+        self._background.start("expander", self._expander.run())
+        self._background.start("stream supervisor", self._supervisor.run())
+        self._background.start("stream balancer", self._supervisor.balance())
+        self._background.start("dead letters", self._letters.run())
         for _ in range(PARALLEL):
-            self._parts.start("output writer", self._outputs.run())
-        self._parts.start("Redis health check", self._watch_redis())
-        self._parts.start("archive", self._archive.run())
-        self._parts.start("archive cleanup", self._archive.clean())
-        self._parts.start("data loss recovery", keep_mended(self._store, self._config.sweep_interval))
-        self._parts.start("deletion of unused weights", self._queue.weights.collect())
-        self._parts.start("watchdog", self._watchdog.run())
-        self._parts.start("release of free memory", keep_returning())
+            self._background.start("output writer", self._outputs.run())
+        self._background.start("Redis health check", self._watch_redis())
+        self._background.start("archive", self._archive.run())
+        self._background.start("archive cleanup", self._archive.clean())
+        self._background.start("data loss recovery", keep_repaired(self._store, self._config.sweep_interval))
+        self._background.start("deletion of unused weights", self._queue.weights.collect())
+        self._background.start("watchdog", self._watchdog.run())
+        self._background.start("release of free memory", keep_returning())
         _log.info("listening on %s", self._address)
 
     async def run(self) -> None:
         """Wait until a background task fails, and raise its error."""
-        await self._parts.watch()
+        await self._background.watch()
 
     async def stop(self) -> None:
         """Shut down gracefully. This takes at most slightly longer than the configured grace period."""
@@ -218,7 +218,7 @@ class Scheduler:
                 *([self._http.close()] if self._http else []),
             ),
             # 4. Cancel the background tasks, since nothing needs events, sweeps or the fleet view any more.
-            self._parts.cancel,
+            self._background.cancel,
             # 5. Close the servers and connections that all of the above used.
             lambda: self._metrics.close() if self._metrics else None,
             self._fleet.close,
@@ -242,8 +242,8 @@ class Scheduler:
 
             views = Views(self._store, self._fleet, self._queue, self._letters, self._watchdog, self._config)
             self._page = PageServer(self._config, views)
-            self._parts.start("status page", self._page.run())
-            self._parts.start("result previews", views.pictures.run())
+            self._background.start("status page", self._page.run())
+            self._background.start("result previews", views.pictures.run())
 
     def _serve_http(self) -> None:
         config, queue = self._config, self._queue
@@ -262,7 +262,7 @@ class Scheduler:
                 grace=config.shutdown_grace,
                 header_bytes=config.max_metadata_bytes,
             )
-            self._parts.start("HTTP API", self._http.run())
+            self._background.start("HTTP API", self._http.run())
 
     def _add_services(self, queue: Queue) -> None:
         """Add all services to the server. A new service must also be listed in `_SERVICES` or `_REDIS_SERVICES`."""

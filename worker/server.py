@@ -32,7 +32,7 @@ from zoofleet._serving.auth.limits import server_options
 from zoofleet._serving.handlers import SERVER_OPTIONS
 from zoofleet._serving.server.allocator import keep_returning, reuse_large_blocks
 from zoofleet._serving.server.interceptors import interceptors
-from zoofleet._serving.server.lifecycle import LIVENESS, Parts, in_order, serve_until_signal, together
+from zoofleet._serving.server.lifecycle import LIVENESS, BackgroundTasks, in_order, serve_until_signal, together
 from zoofleet._serving.server.listening import listen, own_credentials
 from zoofleet._serving.server.probes import ProbeServer
 from zoofleet._serving.server.services import INFERENCE, MODELS, VISION, add_tools, find_by_name
@@ -140,7 +140,7 @@ class Worker:
             self._residency.on_load = self._beat  # so that even a short command learns of a CPU fallback
         self._add_services()
         self._registrations: list[Registration] = []
-        self._parts = Parts()
+        self._background = BackgroundTasks()
         self._address = config.address
         self._metrics: MetricsServer | None = None
         self._probes = ProbeServer(config.health_address, self._unready)
@@ -176,12 +176,12 @@ class Worker:
             self._probes.close()
             await self._server.stop(None)
             raise
-        self._parts.start("release of free memory", keep_returning(self._pipeline.idle_seconds))
+        self._background.start("release of free memory", keep_returning(self._pipeline.idle_seconds))
         if self._config.on_cuda:
-            self._parts.start("release of pinned memory", self._keep_trimming())
-        self._parts.start("device watchdog", self._watch_device())
+            self._background.start("release of pinned memory", self._keep_trimming())
+        self._background.start("device watchdog", self._watch_device())
         for registration in self._registrations:
-            self._parts.start(f"registration with {registration.scheduler}", registration.run())
+            self._background.start(f"registration with {registration.scheduler}", registration.run())
 
     async def run(self) -> None:
         """Wait until a background task fails, and raise its error.
@@ -190,7 +190,7 @@ class Worker:
             DeviceHungError: a batch has exceeded `hang_timeout`. The streams have been ended with this error.
             InternalError: a device thread or a background task has ended.
         """
-        await self._parts.watch()
+        await self._background.watch()
 
     async def stop(self) -> None:
         """Shut down gracefully. This may take slightly longer than the configured grace period."""
@@ -205,7 +205,7 @@ class Worker:
             # end, such as health watches.
             lambda: self._server.stop(_FINAL_STATUS_SECONDS),
             # 4. Stop heartbeats and unregister only now, because heartbeats renew the leases on work in flight.
-            self._parts.cancel,
+            self._background.cancel,
             lambda: together(*(registration.close() for registration in self._registrations)),
             self._files.close,
             # 5. Stop the pipeline's threads. Wait for them in a thread, because a forward pass may take long.

@@ -58,7 +58,7 @@ class _Lane:
         unanswered: the items that await a result, by id, with their buffered messages if `keeps` is set.
         takes_batches: whether the worker has sent a batch, which shows that it also accepts batches.
         is_closed: whether the call is half-closed.
-        is_torn: whether a multi-part result has been only partly forwarded to the client.
+        has_partial_result: whether a multi-part result has been only partly forwarded to the client.
     """
 
     worker: WorkerRecord
@@ -70,7 +70,7 @@ class _Lane:
     unanswered: dict[str, list[bytes]] = field(default_factory=dict)
     takes_batches: bool = False
     is_closed: bool = False
-    is_torn: bool = False
+    has_partial_result: bool = False
 
     def begin(self, item_id: str) -> None:
         """Register an item as unanswered, and add it to the worker's load."""
@@ -140,7 +140,7 @@ class SpreadStream:
         """
         worker = self._router.choose(self._models, level=self._level, pool=self._pool)
         with ExitStack() as self._stack:
-            self._stack.callback(lambda: self._keep(-self._kept_bytes))
+            self._stack.callback(lambda: self._count_buffered(-self._kept_bytes))
             try:
                 async with asyncio.TaskGroup() as self._group:
                     self._open(worker)
@@ -178,7 +178,7 @@ class SpreadStream:
             if self._begun is None:
                 await self._sending.acquire()
                 # A message that is not a valid item goes to the first worker, which rejects it.
-                self._begun = self._lanes[0] if item_id is None else await self._roomy_lane()
+                self._begun = self._lanes[0] if item_id is None else await self._wait_for_lane()
                 if item_id is not None:
                     self._begun.begin(item_id)
             if item_id is not None:
@@ -214,7 +214,7 @@ class SpreadStream:
                 lane = self._free_lane()
                 if lane is None:
                     await self._send_shares(shares)
-                    lane = await self._roomy_lane()
+                    lane = await self._wait_for_lane()
                 item.item_id = item.item_id or str(number)
                 if len(item.item_id) > MAX_ITEM_ID_BYTES:
                     lane = self._lanes[0]  # the first worker rejects it
@@ -234,7 +234,7 @@ class SpreadStream:
             else:
                 messages = (message for item in items for message in cut(request, item))
             for message in messages:
-                if lane in self._lanes:  # if the lane was lost, `_replace` resends its items
+                if lane in self._lanes:  # if the lane was lost, `_reroute` resends its items
                     await lane.outgoing.put(message.SerializeToString())
         shares.clear()
 
@@ -254,7 +254,7 @@ class SpreadStream:
         is_named = len(named.item_id) <= MAX_ITEM_ID_BYTES
         return named.item_id if is_named else None, which == "item" or named.last, message
 
-    async def _roomy_lane(self) -> _Lane:
+    async def _wait_for_lane(self) -> _Lane:
         """Wait until some lane has capacity for an item, and return the least loaded such lane."""
         while (lane := self._free_lane()) is None:
             self._changed.clear()
@@ -263,7 +263,7 @@ class SpreadStream:
 
     def _free_lane(self) -> _Lane | None:
         """Return the least loaded lane that has capacity for an item, or None. May first add an extra worker."""
-        self._look_further()
+        self._add_worker_if_due()
         roomy = [lane for lane in self._lanes if self._has_room(lane)]
         if len(roomy) == 1:
             return roomy[0]
@@ -283,19 +283,19 @@ class SpreadStream:
         """
         if lane.keeps and item_id in lane.unanswered:
             lane.unanswered[item_id].append(message)
-            self._keep(len(message))
+            self._count_buffered(len(message))
             if self._kept_bytes > 2 * _MAX_KEPT_BYTES:
                 lane.keeps = False
                 for messages in lane.unanswered.values():
-                    self._keep(-sum(map(len, messages)))
+                    self._count_buffered(-sum(map(len, messages)))
                     messages.clear()
 
-    def _keep(self, size: int) -> None:
+    def _count_buffered(self, size: int) -> None:
         """Add `size` to the buffered bytes of this stream and of the scheduler. A negative `size` releases bytes."""
         self._kept_bytes += size
         self._router.kept_bytes += size
 
-    def _look_further(self) -> None:
+    def _add_worker_if_due(self) -> None:
         """Search for an extra worker periodically, and at once if the load has doubled, to react quickly to bursts."""
         now = asyncio.get_running_loop().time()
         load = min(self._router.load(lane.worker) for lane in self._lanes)
@@ -314,9 +314,9 @@ class SpreadStream:
             await self._receive(lane)
         except WorkerLostError as lost:
             is_final = lost.error is not None and lost.error.code() in _FINAL
-            if not lane.keeps or is_final or lane.is_torn or lane is self._begun:
+            if not lane.keeps or is_final or lane.has_partial_result or lane is self._begun:
                 raise
-            await self._replace(lane)
+            await self._reroute(lane)
         finally:
             writer.cancel()
 
@@ -341,11 +341,11 @@ class SpreadStream:
             responses = aiter(lane.call)
             async for message in responses:
                 await self._writing.acquire()
-                lane.is_torn = True
+                lane.has_partial_result = True
                 item_ids = await self._pass_on(lane, message)
                 while not item_ids:  # the parts of one result are consecutive
                     item_ids = await self._pass_on(lane, await anext(responses))
-                lane.is_torn = False
+                lane.has_partial_result = False
                 self._writing.release()  # not released on error: nothing may follow a partial result
                 for item_id in item_ids:
                     self._answered(lane, item_id)
@@ -355,7 +355,7 @@ class SpreadStream:
     def _answered(self, lane: _Lane, item_id: str) -> None:
         messages = lane.unanswered.pop(item_id, None)
         if messages is not None:
-            self._keep(-sum(map(len, messages)))
+            self._count_buffered(-sum(map(len, messages)))
             lane.share.add(-1)
         self._changed.set()
 
@@ -371,7 +371,7 @@ class SpreadStream:
             return [response.part.item_id] if response.part.last else []
         return [response.result.item_id]
 
-    async def _replace(self, lane: _Lane) -> None:
+    async def _reroute(self, lane: _Lane) -> None:
         """Remove a lost extra worker's lane, and resend its unanswered items to the first worker."""
         _log.info("%s left a stream; rerouting %d items", lane.worker.name, len(lane.unanswered))
         self._lanes.remove(lane)
@@ -385,4 +385,4 @@ class SpreadStream:
                 first.begin(item_id)
                 for message in messages:
                     await first.outgoing.put(message)
-                    self._keep(-len(message))
+                    self._count_buffered(-len(message))

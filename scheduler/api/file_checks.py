@@ -131,20 +131,20 @@ class _Check:
         if self._is_remote_error():
             return await self._check_connection(peers[:_FIRST_PEERS])
         own = await self._inspect_here(needs_checksum=bool(self._found.sha256))
-        if self._is_right(self._found):
+        if self._has_expected_content(self._found):
             return files_pb2.CheckFileResponse()
         answers = await self._inspect([self._worker_id, *peers[:_FIRST_PEERS]])
         is_gone = isinstance(own.error, errors.NotFoundError) or differs(own.version, self._version)
-        if not is_gone and not any(self._is_right(each.view) for each in answers):
+        if not is_gone and not any(self._has_expected_content(each.view) for each in answers):
             answers += await self._inspect(peers[_FIRST_PEERS:])
         if not self._sha256 and any(each.view.sha256 for each in answers):
             await self._inspect_here(needs_checksum=True)
         caller, *others = answers
-        if self._is_right(self._found):  # its checksum matches another worker's copy
+        if self._has_expected_content(self._found):  # its checksum matches another worker's copy
             return files_pb2.CheckFileResponse()
-        if self._is_right(caller.view):
+        if self._has_expected_content(caller.view):
             return _reply(DeferredError(str(self._error), 0.1))  # the caller can read it now
-        if able := [each for each in others if self._is_right(each.view)]:
+        if able := [each for each in others if self._has_expected_content(each.view)]:
             return await self._exclude(caller, able[0])
         if (
             not self._request.is_shard
@@ -152,7 +152,7 @@ class _Check:
             and (unseen := await self._unseen_source(own)) is not None
         ):
             self._error = unseen
-            return await self._wait(self._timeout, fails_job=True, is_outage=True)
+            return await self._defer_or_fail(self._timeout, fails_job=True, is_outage=True)
         if self._request.is_shard or (is_gone and (self._version or not caller.was_at_fault)):
             return _reply(self._found.error or own.error or self._error)
         return await self._without_reader(answers, own)
@@ -208,7 +208,7 @@ class _Check:
     async def _exclude(self, caller: _Answer, able: _Answer) -> files_pb2.CheckFileResponse:
         warning = f"{self._request.worker} leaves files to other workers: {self._error}"
         seconds = _RETRY_SECONDS if caller.has_access else _EXCLUDED_SECONDS
-        await self._bar(seconds)
+        await self._exclude_worker(seconds)
         await self._queue.exclude(self._job.job_id, able.worker_id, 0)
         if await self._queue.warn(self._job.job_id, self._worker_id, warning):
             _log.warning("%s: %s", self._request.job, warning)
@@ -221,20 +221,24 @@ class _Check:
         if working := [each for each in answers if each.has_access]:
             # If only workers with incomplete copies are left, the one that has all files may be restarting.
             is_doubtful = own.has(self._version) and all(each.was_at_fault for each in working)
-            return await self._wait(grace, fails_job=False) if is_doubtful else _reply(self._error)
+            return await self._defer_or_fail(grace, fails_job=False) if is_doubtful else _reply(self._error)
         is_outage = any(each.has_lost_access or each.was_at_fault for each in answers)
         if is_outage or isinstance(self._error, errors.CredentialsError):
-            return await self._wait(self._timeout, fails_job=self._job.has_many_items_left, is_outage=True)
+            return await self._defer_or_fail(self._timeout, fails_job=self._job.has_many_items_left, is_outage=True)
         if job.spec.manifest_uri and self._job.has_many_items_left:
             # In a rerun, the only items left may be the forbidden files, so do not wait long for those.
             is_new = self._is_new
             is_forbidden = isinstance(self._error, errors.PermissionDeniedError) and self._request.uri.startswith(
                 "file:"
             )
-            return await self._wait(_SEARCH_SECONDS if is_forbidden and not is_new else grace, fails_job=is_new)
+            return await self._defer_or_fail(
+                _SEARCH_SECONDS if is_forbidden and not is_new else grace, fails_job=is_new
+            )
         return _reply(self._error)
 
-    async def _wait(self, limit: float, *, fails_job: bool, is_outage: bool = False) -> files_pb2.CheckFileResponse:
+    async def _defer_or_fail(
+        self, limit: float, *, fails_job: bool, is_outage: bool = False
+    ) -> files_pb2.CheckFileResponse:
         """Defer the item until the job has had no success for `limit` seconds, then fail the item or the whole job."""
         reason = f"no worker can read the job's files; on {self._request.worker}: {self._error}"
         waited = await self._queue.note_unreadable(self._job.job_id, UnavailableError(reason))
@@ -243,10 +247,10 @@ class _Check:
                 return _reply(self._error)
             await self._queue.fail(self._job.job_id, errors.FailedPreconditionError(f"{reason}; {_ACCESS_ADVICE}"))
         if is_excluded := is_outage or waited > _SEARCH_SECONDS:  # frees the worker for other jobs
-            await self._bar(_RETRY_SECONDS)
+            await self._exclude_worker(_RETRY_SECONDS)
         return _reply(DeferredError(reason, _RETRY_SECONDS), is_excluded=is_excluded)
 
-    async def _bar(self, seconds: float) -> None:
+    async def _exclude_worker(self, seconds: float) -> None:
         if self._job.ranges or not self._job.spec.tasks[0].HasField("video"):  # segments carry their own packets
             await self._queue.exclude(self._job.job_id, self._worker_id, seconds)
 
@@ -257,10 +261,10 @@ class _Check:
         others = [worker.worker_id for worker in able if worker.worker_id != self._worker_id]
         return random.sample(others, min(len(others), _MAX_PEERS))
 
-    def _is_right(self, view: FileView) -> bool:
+    def _has_expected_content(self, view: FileView) -> bool:
         return view.has(self._version) or (bool(view.sha256) and view.sha256 == self._sha256)
 
-    def _noted(self, view: FileView) -> FileView:
+    def _record_checksum(self, view: FileView) -> FileView:
         if view.version == self._version:
             self._sha256 = view.sha256 or self._sha256
         return view
@@ -269,7 +273,7 @@ class _Check:
         work = partial(inspect, self._storage, self._request.uri, self._version, needs_checksum=needs_checksum)
         try:
             async with asyncio.timeout(None if needs_checksum else _INSPECT_SECONDS):
-                return self._noted(await in_thread(work))
+                return self._record_checksum(await in_thread(work))
         except TimeoutError:
             return FileView(error=UnavailableError("the read timed out"))
 
@@ -292,7 +296,7 @@ class _Check:
             return _Answer(worker_id, FileView(error=error))
         return _Answer(
             worker_id,
-            self._noted(FileView.from_proto(response.view)),
+            self._record_checksum(FileView.from_proto(response.view)),
             has_access=response.access == response.ACCESS_WORKS,
             has_lost_access=response.access == response.ACCESS_LOST,
             was_at_fault=response.was_at_fault,

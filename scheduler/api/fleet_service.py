@@ -27,7 +27,7 @@ _DEFAULT_PAGE: Final = 200
 _Context = grpc.aio.ServicerContext[Any, Any]
 
 
-def _shown(worker: WorkerRecord) -> fleet_pb2.Worker:
+def _hide_foreign_models(worker: WorkerRecord) -> fleet_pb2.Worker:
     """Return a worker's message without the loaded models that the caller may not see. Modifies `worker`."""
     loaded = worker.message.status.loaded_models
     shown = visible(loaded)
@@ -111,7 +111,7 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
         async with aborting(context):
             worker = await self._fleet.get(parse_worker_name(request.name))
             await self._fleet.catch_up([worker.worker_id])
-        return _shown(worker)
+        return _hide_foreign_models(worker)
 
     async def ListWorkers(  # noqa: D102, N802
         self, request: fleet_pb2.ListWorkersRequest, context: _Context
@@ -120,7 +120,9 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
             workers = await self._fleet.read()
             names, token = pages.page("workers", list(workers), request.page_size, request.page_token, _DEFAULT_PAGE)
             await self._fleet.catch_up(names)
-        return fleet_pb2.ListWorkersResponse(workers=[_shown(workers[name]) for name in names], next_page_token=token)
+        return fleet_pb2.ListWorkersResponse(
+            workers=[_hide_foreign_models(workers[name]) for name in names], next_page_token=token
+        )
 
     async def DrainWorker(  # noqa: D102, N802
         self, request: fleet_pb2.DrainWorkerRequest, context: _Context

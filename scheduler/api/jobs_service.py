@@ -33,7 +33,7 @@ from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads
 from zoofleet.scheduler.jobs.upload import Upload
 from zoofleet.scheduler.jobs.validation import check_request_id, check_tenant
 from zoofleet.scheduler.jobs.wait_reasons import WaitReasons
-from zoofleet.scheduler.queue.job_reader import reach_end
+from zoofleet.scheduler.queue.job_reader import is_last_page
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import FINISHED, JobRecord
 from zoofleet.scheduler.store.store import Store
@@ -225,7 +225,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
                         change.clear()
                         record, results = await self._queue.read_results(job_id, 0)
                         if record.finished:
-                            is_whole = record.outcome == jobs_pb2.Job.STATE_SUCCEEDED and reach_end(results)
+                            is_whole = record.outcome == jobs_pb2.Job.STATE_SUCCEEDED and is_last_page(results)
                             is_whole &= not any(attached(record, result) for result in results)
                             return [each.data for each in with_task_indexes(record, results)] if is_whole else ()
                     if self._closing:

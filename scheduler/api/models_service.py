@@ -60,9 +60,9 @@ class ModelsService(models_pb2_grpc.ModelsServicer):
     ) -> models_pb2.LoadModelResponse:
         async with aborting(context):
             model = await self._model(request.model)
-            request.model, request.worker = str(model), request.worker or self._roomiest(model).name
+            request.model, request.worker = str(model), request.worker or self._best_worker(model).name
             response: models_pb2.LoadModelResponse = await self._forward("LoadModel", request.worker, request, context)
-            await self._shown(request.worker, str(model), loaded=True)
+            await self._wait_until_visible(request.worker, str(model), loaded=True)
             return response
 
     async def UnloadModel(  # noqa: D102, N802
@@ -77,7 +77,7 @@ class ModelsService(models_pb2_grpc.ModelsServicer):
             for name in names:
                 one = models_pb2.UnloadModelRequest(model=model, worker=name)
                 freed = await self._forward("UnloadModel", name, one, context)
-                await self._shown(name, model, loaded=False)
+                await self._wait_until_visible(name, model, loaded=False)
                 total.workers.append(name)
                 total.freed_bytes += freed.freed_bytes
             return total
@@ -104,7 +104,7 @@ class ModelsService(models_pb2_grpc.ModelsServicer):
                 raise unknown_here(worker) from None
             raise from_rpc_error(error) from None
 
-    async def _shown(self, worker: str, model: str, *, loaded: bool) -> None:
+    async def _wait_until_visible(self, worker: str, model: str, *, loaded: bool) -> None:
         """Wait until the fleet view reflects that a worker loaded or unloaded a model, so listings are current."""
         worker_id = parse_worker_name(worker)
         with suppress(TimeoutError):
@@ -117,7 +117,7 @@ class ModelsService(models_pb2_grpc.ModelsServicer):
     def _holders(self, model: str) -> Sequence[WorkerRecord]:
         return [worker for worker in self._fleet.view.values() if model in worker.loaded]
 
-    def _roomiest(self, model: ModelName) -> WorkerRecord:
+    def _best_worker(self, model: ModelName) -> WorkerRecord:
         able = self._fleet.able(model)
         if not able:
             raise UnavailableError(f"none of {len(self._fleet.view)} workers can load {model}; try again")

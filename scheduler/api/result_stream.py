@@ -19,7 +19,7 @@ from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 from zoofleet.scheduler.api.heartbeats import Heartbeat
 from zoofleet.scheduler.api.result_frames import FrameReaders
 from zoofleet.scheduler.api.tenancy import check_own_job
-from zoofleet.scheduler.queue.job_reader import reach_end
+from zoofleet.scheduler.queue.job_reader import is_last_page
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import ENDED_EARLY, JobRecord, StoredResult
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -149,7 +149,7 @@ class ResultStream:
             job, results = await self._read(after)
             yield _Page(job, results)
             after = results[-1].position if results else after
-            if reach_end(results):
+            if is_last_page(results):
                 if (job.finished and not job.is_completing) or not self._request.follow:
                     break
                 if not self._has_waited or self._heartbeat.is_due:

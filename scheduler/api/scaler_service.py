@@ -19,7 +19,7 @@ from zoofleet._serving.handlers import aborting
 from zoofleet._wire.names import DEFAULT_POOL, check_pool
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet.backlog import added_costs, device_of, item_costs
+from zoofleet.scheduler.fleet.backlog import added_costs, device_of, refresh_item_costs
 from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.queue.backlog import Backlog, count_backlog
@@ -192,7 +192,7 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
         return bool(await self._results(trigger))
 
     async def _work_seconds(self, trigger: _Trigger) -> float:
-        costs = await item_costs(self._store, self._fleet.view.values())
+        costs = await refresh_item_costs(self._store, self._fleet.view.values())
         known = [item_seconds for device, item_seconds in costs.items() if trigger.device in ("", device)]
         results = await self._results(trigger)
         added = await added_costs(self._store, (work.model for work in results))

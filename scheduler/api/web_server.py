@@ -52,9 +52,9 @@ class _Connection(H11Protocol):
         if len(self.connections) > self._limit:
             transport.abort()
         else:
-            self.loop.call_later(_IDLE_SECONDS, self._look, None)
+            self.loop.call_later(_IDLE_SECONDS, self._close_if_idle, None)
 
-    def _look(self, last: object) -> None:
+    def _close_if_idle(self, last: object) -> None:
         """Abort the connection if it is stuck closing, or has been idle since the last check; else check again later.
 
         `last` is the request that was the latest one at the previous check.
@@ -64,7 +64,7 @@ class _Connection(H11Protocol):
         if self.transport.is_closing() or (is_idle and answer is last):
             self.transport.abort()
         else:
-            self.loop.call_later(_IDLE_SECONDS, self._look, answer)
+            self.loop.call_later(_IDLE_SECONDS, self._close_if_idle, answer)
 
 
 class _Server(uvicorn.Server):

@@ -46,7 +46,7 @@ _ALL_WINDOWS: Final = 8
 _URI_ITEM_BYTES: Final = 64 * 1024
 """Maximum bytes of an item that is checked for remote URIs. A larger one is assumed to have its media inline."""
 
-_JOBS: Final = 1024
+_MAX_CACHED_JOBS: Final = 1024
 """Maximum jobs whose download state is cached per worker."""
 
 
@@ -166,10 +166,10 @@ class Admission:
         return [
             job_id
             for (job_id, model), count in counts.items()
-            if is_full or count >= min(_JOB_WINDOWS * window, self._stalled_items(model))
+            if is_full or count >= min(_JOB_WINDOWS * window, self._max_stalled_items(model))
         ]
 
-    def _stalled_items(self, model: str) -> float:
+    def _max_stalled_items(self, model: str) -> float:
         measured = self._worker.item_seconds
         rate = 1 / measured[model] if model in measured else expected_rate(measured, [model])
         return max(_STALLED_SECONDS * rate, _MIN_STALLED)
@@ -184,7 +184,7 @@ class Admission:
         ahead = sum(costs.get(each.model, 0.0) * each.weight * len(each.waiting) for each in self._counted())
         chunk.due_time = chunk.start_time + ahead + _OVERDUE_SECONDS
         if _is_remote(chunk.lease.items[0]):
-            chunk.is_stalled = chunk.is_apart = self._source_of(chunk).is_stalled
+            chunk.is_stalled = chunk.uses_stalled_stream = self._source_of(chunk).is_stalled
 
     def note_success(self, chunk: Chunk) -> None:
         """Record that an item of a chunk has succeeded, so its job's source is not stalled."""
@@ -215,7 +215,7 @@ class Admission:
         # failed.
         source = self._sources.setdefault(job_id, _Source(is_stalled=chunk.lease.has_ranges))
         self._sources.move_to_end(job_id)
-        if len(self._sources) > _JOBS:
+        if len(self._sources) > _MAX_CACHED_JOBS:
             self._sources.popitem(last=False)
         return source
 

@@ -150,7 +150,7 @@ class LeasedRange:
             part["error_count"] = step.video.row_error_count
         if sent:
             part["sent"] = sent
-        reference, blob_bytes = await persist(lambda: self._queue.keep_results(self._lease, step.results))
+        reference, blob_bytes = await retry_redis(lambda: self._queue.keep_results(self._lease, step.results))
         try:
             return await self._commit(job, replace(commit, part=part, reference=reference, blob_bytes=blob_bytes))
         except errors.LeaseLostError:
@@ -167,22 +167,22 @@ class LeasedRange:
             raise DeclinedError(f"its part cannot be stored: {error}") from None
 
     async def _commit(self, job: JobRecord, commit: Commit) -> Committed:
-        state = await persist(lambda: self._queue.commit_step(self._lease, commit, len(job.spec.tasks)))
+        state = await retry_redis(lambda: self._queue.commit_step(self._lease, commit, len(job.spec.tasks)))
         self._cursor = commit.step.cursor
         return state
 
-    async def _give_up(self, job: JobRecord, error: ZoofleetError) -> None:
+    async def _postpone_or_fail(self, job: JobRecord, error: ZoofleetError) -> None:
         """Postpone the range after a transient error, or fail the job after any other error.
 
         Once the job has stalled for `load_timeout`, transient errors use up the range's retries and then fail it too.
         """
         if isinstance(error, UnavailableError) or getattr(error, "retry_after", None) is not None:
             _log.warning("cannot read a range of %s yet: %s", job_name(job.job_id), error)
-            await persist(lambda: self._queue.hinder(job.job_id, error))
+            await retry_redis(lambda: self._queue.set_wait_reason(job.job_id, error))
             wait = ReadyResult(self._lease.items[0].index, True, b"", retry_after=2.0, throttled=True)
-            if not await persist(lambda: self._queue.retry(self._lease, [wait])):
+            if not await retry_redis(lambda: self._queue.retry(self._lease, [wait])):
                 return
-        await persist(lambda: self._queue.fail(job.job_id, error))
+        await retry_redis(lambda: self._queue.fail(job.job_id, error))
 
 
 def check_name(name: str, stage: str) -> None:
@@ -191,7 +191,7 @@ def check_name(name: str, stage: str) -> None:
         raise DeclinedError(f"it violated the gRPC API: a file is named {name[:200]!r}")
 
 
-async def persist(step: Callable[[], Awaitable[_T]]) -> _T:
+async def retry_redis(step: Callable[[], Awaitable[_T]]) -> _T:
     """Run `step`, retrying while Redis is unavailable or full. The link cancels this if the lease is lost."""
     pauses = backoff(0.2, 2.0)
     while True:

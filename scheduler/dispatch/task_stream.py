@@ -91,7 +91,7 @@ class Chunk:
         start_time: when it was leased, by `time.monotonic`.
         due_time: when its results are overdue, by the same clock.
         is_stalled: whether its items are assumed to be waiting for downloads; see `Admission`.
-        is_apart: whether it uses a separate stream for stalled items, so that other chunks do not queue behind it.
+        uses_stalled_stream: whether it uses a separate stream for stalled items, so that it blocks no other chunks.
     """
 
     lease: Lease
@@ -117,7 +117,7 @@ class Chunk:
     start_time: float = field(default_factory=time.monotonic)
     due_time: float = math.inf
     is_stalled: bool = False
-    is_apart: bool = False
+    uses_stalled_stream: bool = False
 
     def __post_init__(self) -> None:
         task = vision_pb2.Task.FromString(self.lease.task)
@@ -133,7 +133,7 @@ class Chunk:
     @property
     def stream(self) -> Hashable:
         """The key of the stream that carries this chunk to the worker."""
-        return self.lease.task, self.lease.is_ahead, self.is_apart
+        return self.lease.task, self.lease.is_ahead, self.uses_stalled_stream
 
     def count_frames(self) -> None:
         """Set `frames` from the chunk's video segments. Their data must have been fetched."""

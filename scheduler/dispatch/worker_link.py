@@ -35,11 +35,11 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.admission import Admission
 from zoofleet.scheduler.dispatch.blob_fetch import fetch_blobs
 from zoofleet.scheduler.dispatch.idle_links import IdleLinks
+from zoofleet.scheduler.dispatch.image_range import LeasedImageRange
 from zoofleet.scheduler.dispatch.leased_range import RangeContext
 from zoofleet.scheduler.dispatch.model_backoff import ModelBackoff
-from zoofleet.scheduler.dispatch.range_run import RangeRun
 from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd, TaskStream
-from zoofleet.scheduler.dispatch.video_range_run import VideoRangeRun
+from zoofleet.scheduler.dispatch.video_range import LeasedVideoRange
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import Cause, Lease, ReadyResult, Taker
@@ -116,7 +116,7 @@ class WorkerLink:
         self._promised = 0
         """Items reserved for small jobs that are being created and may be leased directly to this worker."""
         self._closed = False
-        self._ending: set[asyncio.Task[None]] = set()
+        self._background_tasks: set[asyncio.Task[None]] = set()
         self._fetching: dict[int, asyncio.Task[None]] = {}
         self._pumping = asyncio.create_task(self._pump())
         self._watching = asyncio.create_task(self._watch_channel())
@@ -215,9 +215,9 @@ class WorkerLink:
 
     def close_idle(self) -> None:
         """Close the streams that have been idle for `stream_idle` seconds, or all idle ones if the worker drains."""
-        patience = 0.0 if self.worker.draining else self._config.stream_idle
+        idle_limit = 0.0 if self.worker.draining else self._config.stream_idle
         for key, stream in list(self._streams.items()):
-            if not stream.chunks and time.monotonic() - stream.idle_since >= patience:
+            if not stream.chunks and time.monotonic() - stream.idle_since >= idle_limit:
                 del self._streams[key]
                 stream.half_close()
 
@@ -264,7 +264,7 @@ class WorkerLink:
             for chunk in chunks:
                 self._hand_back(chunk, cause if chunk.sent else Cause.INNOCENT)
         self._streams.clear()
-        await asyncio.gather(self._watching, *self._ending, return_exceptions=True)
+        await asyncio.gather(self._watching, *self._background_tasks, return_exceptions=True)
         await self._channel.close()
 
     async def _watch_channel(self) -> None:
@@ -392,7 +392,11 @@ class WorkerLink:
         on_started = functools.partial(self._range_started, token)
         arguments = self._ranges, self.worker, self._channel, chunk, on_started
         try:
-            leased = VideoRangeRun(*arguments) if chunk.is_video else RangeRun(*arguments, declined=self._declined)
+            leased = (
+                LeasedVideoRange(*arguments)
+                if chunk.is_video
+                else LeasedImageRange(*arguments, declined=self._declined)
+            )
             end = await leased.run()
         except LeaseLostError as error:
             _log.info("discarding a late step of jobs/%s: %s", chunk.lease.job_id, error)
@@ -494,7 +498,7 @@ class WorkerLink:
 
     async def _release(self, chunk: Chunk, cause: Cause, status: status_pb2.Status | None = None) -> None:
         await self._commit(chunk)  # commit first, so that finished items do not run again
-        if await self._persist(chunk, lambda: self._queue.release(chunk.lease, cause, status)):
+        if await self._retry_redis(chunk, lambda: self._queue.release(chunk.lease, cause, status)):
             self._take_out(chunk.lease.token, "handed_back")
         self.wake()
 
@@ -508,7 +512,7 @@ class WorkerLink:
                     if chunk.is_video or len(each.data) >= MIN_BYTES:
                         outcomes[place] = await self._queue.attachments.detached(chunk.lease, each)
                 if outcomes:
-                    await self._persist(chunk, lambda: self._store_outcomes(chunk.lease, outcomes))
+                    await self._retry_redis(chunk, lambda: self._store_outcomes(chunk.lease, outcomes))
                     chunk.committed += len(outcomes)
                     self._queue.newest.add(chunk.lease, chunk.latest)
                     chunk.latest.clear()
@@ -519,7 +523,7 @@ class WorkerLink:
                 # Requeue instead of retrying, because Redis would reject the same results every time.
                 self._detach(chunk)
                 status = to_status(error)
-                await self._persist(chunk, lambda: self._queue.release(chunk.lease, Cause.FAULT, status))
+                await self._retry_redis(chunk, lambda: self._queue.release(chunk.lease, Cause.FAULT, status))
                 self._take_out(token, "handed_back")
             if not chunk.waiting and not chunk.ready:
                 self._take_out(token)
@@ -529,7 +533,7 @@ class WorkerLink:
         if final := await self._queue.retry(lease, outcomes):
             await self._queue.commit(lease, final)
 
-    async def _persist(self, chunk: Chunk, step: Callable[[], Awaitable[None]]) -> bool:
+    async def _retry_redis(self, chunk: Chunk, step: Callable[[], Awaitable[None]]) -> bool:
         """Run `step`, retrying while Redis is unavailable or full.
 
         Returns:
@@ -562,11 +566,11 @@ class WorkerLink:
         """Run `work` for a chunk in the background. If it raises, the chunk is dropped and its lease expires."""
 
         def ended(task: asyncio.Task[None]) -> None:
-            self._ending.discard(task)
+            self._background_tasks.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
                 _log.error("abandoned a chunk of jobs/%s for %s", chunk.lease.job_id, self.worker.name, exc_info=error)
                 self.drop([chunk.lease.token])
 
         task = asyncio.create_task(work)
-        self._ending.add(task)
+        self._background_tasks.add(task)
         task.add_done_callback(ended)

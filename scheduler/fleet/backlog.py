@@ -15,7 +15,7 @@ from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import models_pb2
 
-__all__ = ["added_costs", "device_of", "item_costs"]
+__all__ = ["added_costs", "device_of", "refresh_item_costs"]
 
 
 def device_of(worker: WorkerRecord) -> str:
@@ -37,7 +37,7 @@ async def added_costs(store: Store, models: Iterable[str]) -> dict[str, float]:
     return {weights.pinned_model: weights.item_milliseconds / 1000 for weights in found if weights.item_milliseconds}
 
 
-async def item_costs(store: Store, workers: Iterable[WorkerRecord]) -> Mapping[str, Mapping[str, float]]:
+async def refresh_item_costs(store: Store, workers: Iterable[WorkerRecord]) -> Mapping[str, Mapping[str, float]]:
     """Return the device seconds per item, by device and then model, and save the live workers' figures in Redis.
 
     The saved figures supply the cost of models that no live worker has measured.

@@ -81,4 +81,4 @@ class BrokenUploads:
 
     async def leave(self, job_id: str) -> None:
         """Keep an interrupted upload for its client to resume, until it expires or is evicted to free quota."""
-        await self._store.run("leave", job_id)
+        await self._store.run("suspend_upload", job_id)

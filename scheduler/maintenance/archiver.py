@@ -74,7 +74,7 @@ class Archive:
                 await self._blobs.join()
                 if self._blobs.is_open:
                     if had_trouble:
-                        await self._blobs.sign()  # test with a write, because a full disk can still be read
+                        await self._blobs.touch()  # test with a write, because a full disk can still be read
                     await self._archive()
                 if had_trouble:  # otherwise, keep any failure that `clean` has recorded during this round
                     self._note("")
@@ -146,7 +146,7 @@ class Archive:
             return False
         if int(stored or 0) + size > most:
             if tenant not in self._full:
-                _log.warning("results stay in Redis: %s", self._blobs.full(tenant))
+                _log.warning("results stay in Redis: %s", self._blobs.quota_error(tenant))
                 self._full.add(tenant)
             return None
         self._full.discard(tenant)
@@ -188,7 +188,7 @@ class Archive:
         interval = round(self._config.upload_timeout * 1000)
         if not await self._store.call("SET", keys.BLOB_SWEEP, 1, "NX", "PX", interval):
             return
-        await self._blobs.tend()
+        await self._blobs.touch_and_delete_abandoned()
         # List the folders before asking Redis. Writers register a folder or job in Redis before they write a file, so a
         # new folder is never mistaken for an orphan.
         folders = await self._blobs.folders()

@@ -18,7 +18,7 @@ _PAUSE: Final = 0.01
 """Seconds to pause between steps, so that Redis can serve other clients."""
 
 
-async def mend(store: Store) -> tuple[int, int]:
+async def repair(store: Store) -> tuple[int, int]:
     """Scan all keys and repair inconsistencies, if the Redis server process has changed since the last scan.
 
     Returns:
@@ -26,14 +26,14 @@ async def mend(store: Store) -> tuple[int, int]:
     """
     requeued = dropped = 0
     while True:
-        more, *found = await store.run("mend", _PAGE)
+        more, *found = await store.run("repair", _PAGE)
         requeued, dropped = requeued + found[0], dropped + found[1]
         if not more:
             return requeued, dropped
         await asyncio.sleep(_PAUSE)
 
 
-async def keep_mended(store: Store, pause: float) -> None:
+async def keep_repaired(store: Store, pause: float) -> None:
     """Repair the data in Redis whenever its server process changes, until cancelled.
 
     Args:
@@ -44,7 +44,7 @@ async def keep_mended(store: Store, pause: float) -> None:
     while True:
         if (process := store.process) != mended:
             try:
-                requeued, dropped = await mend(store)
+                requeued, dropped = await repair(store)
             except ZoofleetError as error:
                 _log.info("cannot reconcile the data in Redis yet: %s", error)
             else:

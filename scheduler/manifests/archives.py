@@ -91,12 +91,12 @@ class ArchiveReader(ManifestReader):
                     with held.opened() as (files, charge_camera):
                         if self._options.joined:
                             self._order(files)
-                        runs: list[Resumption] | None = [Resumption(range(len(files)))]
+                        resumptions: list[Resumption] | None = [Resumption(range(len(files)))]
                         if resumer is not None:
-                            runs = resumer.resume(camera, files, charge_camera, may_wait=may_wait)
-                        if runs is not None:
-                            skipped.update(_skip_reasons(files, runs))
-                            chains[number] = self._ranges(number, files, runs)
+                            resumptions = resumer.resume(camera, files, charge_camera, may_wait=may_wait)
+                        if resumptions is not None:
+                            skipped.update(_skip_reasons(files, resumptions))
+                            chains[number] = self._ranges(number, files, resumptions)
         skipped.update(self.listing.total.by_reason if self.listing else {})
         in_turn = [each for each in chain.from_iterable(zip_longest(*chains.values())) if each is not None]
         return ArchivePlan("", b"", skipped=SkipCounts(dict(+skipped)), ranges=in_turn)
@@ -198,22 +198,24 @@ class ArchiveReader(ManifestReader):
                     "layout",
                 )
 
-    def _ranges(self, camera: int, files: Sequence[ArchiveFile], runs: Sequence[Resumption]) -> list[ranges_pb2.Range]:
+    def _ranges(
+        self, camera: int, files: Sequence[ArchiveFile], resumptions: Sequence[Resumption]
+    ) -> list[ranges_pb2.Range]:
         size = _JOINED_VIDEOS if self._options.joined else RANGE_VIDEOS
         ranges = []
-        for run in runs:
-            for start in range(0, len(run.places), size):
-                some = [files[place] for place in run.places[start : start + size]]
+        for resumption in resumptions:
+            for start in range(0, len(resumption.places), size):
+                some = [files[place] for place in resumption.places[start : start + size]]
                 ranges.append(made := pack([file.listed for file in some]))
                 made.video.marginal_ids.extend(file.name for file in some if file.is_marginal)
-                made.video.start = b"" if start else run.handover
+                made.video.start = b"" if start else resumption.handover
         for number, (earlier, later) in enumerate(pairwise(ranges if self._options.joined else ())):
             earlier.video.handover_name = f"files-{camera}-{number}"
             later.video.after.append(earlier.video.handover_name)
         return ranges
 
 
-def _skip_reasons(files: Sequence[ArchiveFile], runs: Sequence[Resumption]) -> Iterator[str]:
-    running = set(chain.from_iterable(run.places for run in runs))
+def _skip_reasons(files: Sequence[ArchiveFile], resumptions: Sequence[Resumption]) -> Iterator[str]:
+    running = set(chain.from_iterable(resumption.places for resumption in resumptions))
     for file in (file for place, file in enumerate(files) if place not in running):
         yield FileKind.OUTSIDE_TIME_RANGE if file.is_marginal else file.done_reason

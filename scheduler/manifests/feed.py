@@ -177,7 +177,7 @@ class Feed:
         self._first = reader.first
         self._inputs = reading.storage_of(job)
         self._outputs = Storage(reading.config.output_prefixes).of(job.spec.tenant)
-        self._hindered_since: float | None = None
+        self._blocked_since: float | None = None
         self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
         ahead = reader.listing.list_ahead(reading.listings, job.job_id) if reader.listing else None
         self.estimate = Estimate(self._inputs, job, reading.config, reading.surveys, change.set, ahead)
@@ -212,7 +212,7 @@ class Feed:
             await asyncio.sleep(self._config.sweep_interval)
         else:
             await self._end_read()
-            self._hindered_since = None
+            self._blocked_since = None
 
     async def read(self, most: int) -> None:
         """Fill the reader's page with up to `most` entries, or raise ReadError."""
@@ -253,7 +253,7 @@ class Feed:
     async def pause(self, reason: ZoofleetError, seconds: float) -> None:
         """Record `reason` as the job's wait reason, and sleep for `seconds`."""
         await self._end_read()
-        await self._window.hinder(self._job.job_id, reason)
+        await self._window.set_wait_reason(self._job.job_id, reason)
         await asyncio.sleep(seconds)
 
     async def wait_for_change(self) -> None:
@@ -286,7 +286,7 @@ class Feed:
             await asyncio.sleep(_NOTICE_SECONDS)
             if (reason := self._reader.wait_reason) is not None and str(reason) != said:
                 with suppress(ZoofleetError):
-                    await self._window.hinder(self._job.job_id, reason)
+                    await self._window.set_wait_reason(self._job.job_id, reason)
                     said = str(reason)
 
     async def _end_read(self) -> None:
@@ -299,7 +299,7 @@ class Feed:
             may_pass = bool(self._reader.first or self._job.mode)  # it was readable before: credentials have changed
         if isinstance(error, ThrottledError) and error.retry_after > self._config.load_timeout:
             may_pass = False
-        if self._hindered_since is None:
-            self._hindered_since = time.monotonic()
+        if self._blocked_since is None:
+            self._blocked_since = time.monotonic()
             self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
-        return not may_pass or time.monotonic() - self._hindered_since >= self._config.load_timeout
+        return not may_pass or time.monotonic() - self._blocked_since >= self._config.load_timeout

@@ -59,10 +59,10 @@ class Resumer:
             return None
         if (time := history.change_time) is not None:
             self._change_times.append(time)
-        runs = history.resumptions(min(self._change_times, default=-math.inf))
+        resumptions = history.resumptions(min(self._change_times, default=-math.inf))
         self._recounted += len(history.recounted)
         self._example = self._example or next((file.name for file in history.recounted), "")
-        return runs
+        return resumptions
 
     def finish(self) -> None:
         """Emit the collected warnings. A job keeps only a few, so the most important one comes first."""

@@ -276,12 +276,12 @@ def _far_from_listed(
     checkpoints: Sequence[Checkpoint], matcher: FootageMatcher, starts: Sequence[float]
 ) -> Iterator[Checkpoint]:
     """Yield the checkpoints of unlisted files to discard: all but the last `_KEPT_BEFORE` before each listed file."""
-    runs: dict[tuple[int, str, Fit], list[tuple[float, Checkpoint]]] = defaultdict(list)
+    groups: dict[tuple[int, str, Fit], list[tuple[float, Checkpoint]]] = defaultdict(list)
     for each in checkpoints:
         time = each.videos[-1].time
         if time is not None and not any(
             video.source in matcher.by_source or matcher.twin_of(video) for video in each.videos
         ):
-            runs[bisect_right(starts, time), each.manifest, each.fit].append((time, each))
-    for run in runs.values():
-        yield from (each for _, each in sorted(run, key=lambda pair: pair[0])[:-_KEPT_BEFORE])
+            groups[bisect_right(starts, time), each.manifest, each.fit].append((time, each))
+    for group in groups.values():
+        yield from (each for _, each in sorted(group, key=lambda pair: pair[0])[:-_KEPT_BEFORE])

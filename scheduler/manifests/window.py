@@ -75,7 +75,7 @@ class Window:
             duration: the seconds after which others may take the jobs over.
             held: the jobs whose manifests it reads already.
         """
-        jobs = await self._store.run("share", scheduler, round(duration * 1000), *held)
+        jobs = await self._store.run("lock_manifests", scheduler, round(duration * 1000), *held)
         return frozenset(job.decode() for job in jobs)
 
     async def shorten_hold(self, job_id: str, seconds: float) -> None:
@@ -165,6 +165,6 @@ class Window:
         """
         return int(await self._store.run("reading", job_id, scheduler, int(is_reading)))
 
-    async def hinder(self, job_id: str, error: ZoofleetError) -> None:
+    async def set_wait_reason(self, job_id: str, error: ZoofleetError) -> None:
         """Record `error` as the job's wait reason. Adding further items clears it."""
-        await self._store.run("hinder", job_id, to_status(error).SerializeToString())
+        await self._store.run("set_wait_reason", job_id, to_status(error).SerializeToString())

@@ -31,7 +31,7 @@ _LAG_SECONDS: Final = 2.0
 _LOOK_SECONDS: Final = 10.0
 """Seconds between checks of the queue."""
 
-_PATIENCE: Final = 60.0
+_STALL_SECONDS: Final = 60.0
 """Seconds that items may wait while a suitable worker is idle before that is a stall. It exceeds any error backoff."""
 
 
@@ -64,7 +64,7 @@ class Watchdog:
         self._fleet = fleet
         self._counts = counts
         self._found: dict[tuple[str, ...], Stall] = {}
-        self._still: dict[tuple[str, str, str], tuple[float, int]] = {}
+        self._waiting_since: dict[tuple[str, str, str], tuple[float, int]] = {}
         """By tenant, model and pool: the time since which items have waited despite idle workers, and their count."""
         self._lag: Stall | None = None
         self._lagged = -math.inf
@@ -72,7 +72,7 @@ class Watchdog:
     @property
     def stalls(self) -> list[Stall]:
         """The current stalls, including an event loop stall of this scheduler within the last minute."""
-        is_recent = self._lag is not None and time.monotonic() - self._lagged < _PATIENCE
+        is_recent = self._lag is not None and time.monotonic() - self._lagged < _STALL_SECONDS
         return [*self._found.values(), *([self._lag] if self._lag is not None and is_recent else ())]
 
     async def run(self) -> None:
@@ -89,7 +89,7 @@ class Watchdog:
 
     def _note_lag(self, now: float, lag: float) -> None:
         if lag > _LAG_SECONDS:
-            is_new = now - self._lagged > _PATIENCE
+            is_new = now - self._lagged > _STALL_SECONDS
             self._lagged, self._lag = now, Stall("event_loop", f"a scheduler was unresponsive for {lag:.1f} s")
             if is_new:
                 self._report(self._lag)
@@ -106,7 +106,7 @@ class Watchdog:
         try:
             census = await take_census(self._store)
             if self._store.trouble is not None or not self._store.is_settled:
-                self._still.clear()
+                self._waiting_since.clear()
                 return
             found = await self._idle_jobs(census, now)
         except ZoofleetError:
@@ -123,7 +123,7 @@ class Watchdog:
     async def _idle_jobs(self, census: Census, now: float) -> dict[tuple[str, ...], Stall]:
         claimable = replace(census, waiting=tuple(each for each in census.waiting if each.is_claimable))
         waiting = claimable.items_by(lambda each: (each.tenant, each.model, each.pool))
-        before, self._still = self._still, {}
+        before, self._waiting_since = self._waiting_since, {}
         found: dict[tuple[str, ...], Stall] = {}
         for (tenant, model, pool), items in waiting.items():
             # A tenant with running items may be waiting on itself: it has a concurrency limit, and some items run
@@ -133,8 +133,8 @@ class Watchdog:
             if await self._store.call("HEXISTS", keys.refusals(model, pool), "status"):  # the job says why it waits
                 continue
             since, had = before.get((tenant, model, pool), (now, items))
-            self._still[tenant, model, pool] = (since if items >= had else now), items
-            if items >= had and now - since >= _PATIENCE:
+            self._waiting_since[tenant, model, pool] = (since if items >= had else now), items
+            if items >= had and now - since >= _STALL_SECONDS:
                 text = f"{items} items of {model} are queued but not dispatched, although workers are idle"
                 if entries := await self._store.call("ZRANGE", keys.lane(tenant, model, pool), 0, 0):
                     text = f"{job_name(entries[0].decode().partition(':')[0])}: {text}"

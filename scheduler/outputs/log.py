@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zoofleet._values.attachments import attachments_of
-from zoofleet.scheduler.queue.job_reader import IN_OUTPUT, reach_end
+from zoofleet.scheduler.queue.job_reader import IN_OUTPUT, is_last_page
 from zoofleet.scheduler.queue.output_state import PartRule
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
@@ -95,7 +95,7 @@ async def _follow(queue: Queue, job: JobRecord, cursor: str) -> AsyncGenerator[t
                 position = result.position
                 if not result.data.startswith(IN_OUTPUT):  # IN_OUTPUT refers to a part that a worker has encoded
                     yield result.data, str(position)
-            at_end = reach_end(page)
+            at_end = is_last_page(page)
         if job.state not in (jobs_pb2.Job.STATE_CANCELLED, jobs_pb2.Job.STATE_FAILED):
             return
         cursor = f"{_MISSING_PREFIX}0"

@@ -126,7 +126,7 @@ class Blobs:
                 )
             return
         if name is None:  # this is the first scheduler, or Redis has lost its data
-            name = await self._found()
+            name = await self._register_folder()
         home = f"{self._root}/{name.decode()}"
         if not self._home and home in self._created:
             self._home = home  # we created it, so if it is missing now, the disk is at fault, not `blob_uri`
@@ -153,7 +153,7 @@ class Blobs:
         if not await self._is_there(await self._open()):
             raise UnavailableError("the blob store has no identity: is its disk mounted?")
 
-    async def _found(self) -> bytes:
+    async def _register_folder(self) -> bytes:
         """Propose the current folder, or a new one, to Redis. Return the name that Redis ends up with."""
         is_new = not self._home
         home = self._home or f"{self._root}/{secrets.token_hex(16)}"
@@ -194,7 +194,7 @@ class Blobs:
         if folder is None and await make_room_for_blobs(self._store, self._config, tenant, size):
             folder = await self._store.run("reserve", job_id, tenant, size, most, timeout, self.name)
         if folder is None:
-            raise self.full(tenant)
+            raise self.quota_error(tenant)
         if folder == b"GONE":
             raise AbortedError("another call has resumed this upload")
         if not folder:
@@ -307,7 +307,7 @@ class Blobs:
 
         return await self._run(look, timeout=None)
 
-    async def sign(self) -> None:
+    async def touch(self) -> None:
         """Write the current time to the file `used`. This also tests whether the store is writable."""
         home = await self._open()
         await self.check()
@@ -315,13 +315,13 @@ class Blobs:
         # for the store.
         await self._run(lambda: self._put(home, "used", b"%d" % time.time()))
 
-    async def tend(self) -> None:
+    async def touch_and_delete_abandoned(self) -> None:
         """Mark this folder as in use, and delete other clusters' folders that have been unused for `max_ttl`."""
-        await self.sign()
+        await self.touch()
         home = await self._open()
         await self._run(lambda: self._delete_abandoned(home), timeout=None)
 
-    def full(self, tenant: str) -> ResourceExhaustedError:
+    def quota_error(self, tenant: str) -> ResourceExhaustedError:
         """Return the error for a tenant that has too many bytes in the store."""
         return ResourceExhaustedError(
             f"tenant {tenant!r} has reached its limit of {self._config.max_tenant_blob_bytes} bytes in the blob store "

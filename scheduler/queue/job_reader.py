@@ -41,10 +41,10 @@ _READ_RESULTS: Final = 500
 _READ_BYTES: Final = 4 * 1024 * 1024
 """Bytes of results after which a read from Redis stops."""
 
-_HANDED_OVER: Final = 1.0
+_CACHE_SECONDS: Final = 1.0
 """Seconds for which the results of a job that ended in one commit are cached, which saves its reader a round trip."""
 
-_HANDED_OVER_BYTES: Final = 16 * 1024
+_CACHE_BYTES: Final = 16 * 1024
 """Maximum total bytes of a job's results for them to be cached."""
 
 _PAGE: Final = 4096
@@ -102,7 +102,7 @@ class JobReader:
     async def read_results(self, job_id: str, after: int) -> tuple[JobRecord, list[StoredResult]]:
         """Return a job and a page of its results after the position `after`, which is 0 for the first page.
 
-        If `reach_end` is true for the page, it ends with the last result that the job had in the returned state.
+        If `is_last_page` is true for the page, it ends with the last result that the job had in the returned state.
 
         Raises:
             JobNotFoundError: there is no such job, or it has expired.
@@ -117,9 +117,9 @@ class JobReader:
             for stored in entries:
                 results += (await self._resolved(job, stored))[had:]
                 entry, had = stored.position + 1, 0
-                if not reach_end(results):
+                if not is_last_page(results):
                     return job, results
-            if reach_end(entries):
+            if is_last_page(entries):
                 return job, results
 
     async def _resolved(self, job: JobRecord, stored: StoredResult) -> list[StoredResult]:
@@ -147,7 +147,7 @@ class JobReader:
             if job.output is not None and after < job.output.dropped:
                 raise _only_in_output(job, "some" if job.ranges else f"the first {job.output.dropped}")
             results += [result for result in await self._get_segment(job, held.decode()) if result.position > after]
-            if not reach_end(results):
+            if not is_last_page(results):
                 return job, results
             after = results[-1].position
 
@@ -156,11 +156,11 @@ class JobReader:
         ended = self._ended.pop(job_id, None)
         return None if ended is None else ended[1]
 
-    def _hand_over(self, job_id: str, fields: Sequence[bytes], results: Sequence[bytes]) -> None:
+    def _cache_results(self, job_id: str, fields: Sequence[bytes], results: Sequence[bytes]) -> None:
         """Cache a small job's results briefly, because the client that submitted it is usually about to read them."""
-        if sum(map(len, results)) <= _HANDED_OVER_BYTES:
+        if sum(map(len, results)) <= _CACHE_BYTES:
             self._ended[job_id] = fields, results
-            asyncio.get_running_loop().call_later(_HANDED_OVER, self._ended.pop, job_id, None)
+            asyncio.get_running_loop().call_later(_CACHE_SECONDS, self._ended.pop, job_id, None)
             self._store.deliver(f"job {job_id}")  # wake readers now, before the event arrives from Redis
 
     async def read_held(self, job: JobRecord, after: int, most: int, most_bytes: int) -> list[StoredResult]:
@@ -245,7 +245,7 @@ class JobReader:
         return ids
 
 
-def reach_end(results: Sequence[StoredResult]) -> bool:
+def is_last_page(results: Sequence[StoredResult]) -> bool:
     """Return whether a page from `JobReader.read_results` reached the end of the log, because it is not full."""
     # An error result is larger than its stored form, so this may report a full page too early, which is harmless.
     return len(results) < _READ_RESULTS and sum(len(result.data) for result in results) < _READ_BYTES

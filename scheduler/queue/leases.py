@@ -213,12 +213,12 @@ class Leases(JobControl):
         self.counts.committed(len(results), sum(result.failed for result in results))
         if blobs := {item.index for item in lease.items if item.blob} & {result.index for result in results}:
             with suppress(ZoofleetError):  # on failure, the files are deleted with the job
-                await self._store.run("spend", lease.job_id, *blobs)
+                await self._store.run("drop_item_blobs", lease.job_id, *blobs)
         if isinstance(answer, list):
-            self._hand_over(lease.job_id, answer, [result.data for result in results])
+            self._cache_results(lease.job_id, answer, [result.data for result in results])
         elif answer == b"BLOBS":
             if not await make_room_for_blobs(self._store, config, lease.tenant, 0):
-                await self.fail(lease.job_id, self._blobs.full(lease.tenant))
+                await self.fail(lease.job_id, self._blobs.quota_error(lease.tenant))
         elif answer != b"OK" and not await make_room(self._store, config, lease.tenant, 0):
             await self.fail(lease.job_id, too_many_bytes(self._config, answer, lease.tenant))
 

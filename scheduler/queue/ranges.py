@@ -108,9 +108,9 @@ class Ranges(JobControl):
         if outcome == b"MOVED":
             raise AbortedError(f"{job_name(job_id)} does not have {first} entries")
 
-    async def hinder(self, job_id: str, error: ZoofleetError) -> None:
+    async def set_wait_reason(self, job_id: str, error: ZoofleetError) -> None:
         """Record why a range cannot be read, as the job's wait reason until it makes progress."""
-        await self._store.run("hinder", job_id, to_status(error).SerializeToString())
+        await self._store.run("set_wait_reason", job_id, to_status(error).SerializeToString())
 
     async def open_range(self, lease: Lease) -> tuple[JobRecord, str]:
         """Return a leased range's job and the cursor of its next step. Raises LeaseLostError if the range ended."""

@@ -11,9 +11,9 @@ from typing import Final
 
 from zoofleet.scheduler.queue.records import Lease, LeasedItem, ReadyResult
 
-__all__ = ["MOST", "NewResult", "Newest"]
+__all__ = ["MAX_PER_TENANT", "NewResult", "Newest"]
 
-MOST: Final = 8
+MAX_PER_TENANT: Final = 8
 """Maximum results kept per tenant."""
 
 _MOST_ITEM_BYTES: Final = 4 * 1024 * 1024
@@ -32,14 +32,14 @@ class NewResult:
         job_id: the job's id.
         item: the serialized `Item`.
         result: the serialized `Result`.
-        is_hopeless: whether an attempt to show it has failed, so that it is not tried again.
+        cannot_be_shown: whether an attempt to show it has failed, so that it is not tried again.
     """
 
     name: str
     job_id: str
     item: bytes
     result: bytes
-    is_hopeless: bool = False
+    cannot_be_shown: bool = False
 
 
 class Newest:
@@ -65,7 +65,7 @@ class Newest:
                 name = f"{time.time_ns() // 1_000_000:013d}-{secrets.token_hex(8)}"
                 kept.append(NewResult(name, lease.job_id, item.data, outcome.data))
                 self._bytes += len(item.data) + len(outcome.data)
-        while len(kept) > MOST:
+        while len(kept) > MAX_PER_TENANT:
             self._drop(lease.tenant)
         while self._bytes > _MOST_BYTES:
             self._drop(next(iter(self._kept)))
@@ -75,7 +75,7 @@ class Newest:
     def of(self, tenant: str) -> list[NewResult]:
         """Return a tenant's latest results, newest first. An empty `tenant` means all tenants."""
         found = self._kept.get(tenant, ()) if tenant else (each for kept in self._kept.values() for each in kept)
-        return sorted(found, key=lambda each: each.name, reverse=True)[:MOST]
+        return sorted(found, key=lambda each: each.name, reverse=True)[:MAX_PER_TENANT]
 
     def _drop(self, tenant: str) -> None:
         """Drop a tenant's oldest result."""

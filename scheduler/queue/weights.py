@@ -172,7 +172,7 @@ class WeightsRegistry:
         folder = f"{pinned.digest}-{secrets.token_hex(8)}"  # so that it never races with a deletion of the same digest
         sha256, number = hashlib.sha256(), 0
         async for part in _parts(data):
-            await self._store.run("hold_weights", folder, round(config.upload_timeout * 1000))
+            await self._store.run("schedule_weights_deletion", folder, round(config.upload_timeout * 1000))
             await self._blobs.put_weights(f"{folder}/{number}", part)
             await asyncio.to_thread(sha256.update, part)
             number += 1
@@ -183,7 +183,7 @@ class WeightsRegistry:
         outcome = await self._store.run("name_weights", tenant, str(name), *record, limit, _MAX_NAMES)
         if outcome == b"OK":
             return
-        await self._store.run("hold_weights", folder, 0)
+        await self._store.run("schedule_weights_deletion", folder, 0)
         if outcome == b"EXPIRED":
             raise AbortedError("storing the weights took longer than upload_timeout; try again")
         raise ResourceExhaustedError(

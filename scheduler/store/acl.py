@@ -38,7 +38,7 @@ async def check_rights(store: Store) -> None:
     needed = f"it needs the rules '{RULES}' (ACL SETUSER)"
     try:
         await _succeeds(store.check())  # if TIME is missing, the error below names it
-        denied, unknown = ([name.decode() for name in names] for names in await store.run("rights", *commands()))
+        denied, unknown = ([name.decode() for name in names] for names in await store.run("check_acl", *commands()))
         unknown = [name for name in unknown if name != "INFO"]  # optional; `weaknesses` warns of it
         if store.asks_replicas and not await _succeeds(store.call("WAIT", 0, 1)):
             unknown.append("WAIT (for --min-replicas)")

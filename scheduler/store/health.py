@@ -15,7 +15,7 @@ from zoofleet.scheduler.store.errors import explain
 
 _log: Final = logging.getLogger(__name__)
 
-_SAID: Final = 5.0
+_REPLICA_ERROR_SECONDS: Final = 5.0
 """Seconds for which `Health.trouble` reports a write that reached too few replicas."""
 
 
@@ -55,7 +55,7 @@ class Health:
     @property
     def trouble(self) -> ZoofleetError | None:
         """The error that blocks all jobs, because writes fail or reach too few replicas; None if Redis is healthy."""
-        lately = time.monotonic() - self._few_replicas_at < _SAID
+        lately = time.monotonic() - self._few_replicas_at < _REPLICA_ERROR_SECONDS
         return self._trouble or (self._few_replicas if lately else None)
 
     def note_failed_check(self, error: ZoofleetError) -> None:
@@ -63,7 +63,7 @@ class Health:
         self._trouble = error
 
     def note_check(self, reply: Sequence[Any]) -> None:
-        """Record the reply of the `pulse` script."""
+        """Record the reply of the `health_check` script."""
         seconds, microseconds, process, is_full, last_job = reply
         self._trouble = explain(ResponseError("OOM command not allowed")) if is_full else None
         self.note_answer()

@@ -201,7 +201,7 @@ Workers and other keys:
     unserved:{pool}     string  Tells the autoscaler that a direct call found no worker. [After 60 s]
     costs               hash    device:model -> the workers' latest median device time per item, in microseconds.
     format              string  The format version of all keys (see versions.py).
-    mending             hash    The repair scan of mend.lua: process (run id of the Redis process scanned) and cursor.
+    mending             hash    The repair scan of repair.lua: process (run id of the Redis process scanned) and cursor.
     rights              any     Scratch key on which a starting scheduler tests its permissions. [Immediately]
 
 The channel `events` carries these messages:

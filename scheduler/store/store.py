@@ -87,10 +87,10 @@ class Store:
         self._connect: Callable[[], Any] = lambda: connect(parsed, timeout, password, password_file)
         self._client = self._connect()
         self._timeout = timeout
-        self._room = asyncio.Semaphore(MAX_CONNECTIONS - 1)  # the last connection is for events
+        self._connections = asyncio.Semaphore(MAX_CONNECTIONS - 1)  # the last connection is for events
         # Scripts that wait for replicas may use only half of the connections, to leave the rest for lease renewals and
         # heartbeats.
-        self._patient = asyncio.Semaphore(MAX_CONNECTIONS // 2)
+        self._replicated_connections = asyncio.Semaphore(MAX_CONNECTIONS // 2)
         self._replicas = replicas
         self._replicas_ms = round(min(replicas_timeout, timeout / 2) * 1000)
         self._health = Health(pulse, longest_grace)
@@ -125,7 +125,7 @@ class Store:
         and deleted.
         """
         try:
-            self._health.note_check(await self.run("pulse"))
+            self._health.note_check(await self.run("health_check"))
         except ZoofleetError as error:
             self._health.note_failed_check(error)
             raise
@@ -136,7 +136,7 @@ class Store:
 
     async def try_events(self) -> None:
         """Subscribe to the event channel briefly, to check that Redis allows it."""
-        async with _Reaching(self), await self._open_pubsub() as pubsub:
+        async with _CommandContext(self), await self._open_pubsub() as pubsub:
             await pubsub.subscribe(keys.EVENTS)
             await pubsub.get_message(timeout=self._timeout)
 
@@ -148,13 +148,13 @@ class Store:
     async def call(self, *command: Any) -> Any:
         """Run one command, and return its reply."""
         self._check_format()
-        async with _Reaching(self):
+        async with _CommandContext(self):
             return await self._client.execute_command(*command)
 
     async def call_many(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
         """Run commands in one round trip, and return their replies."""
         self._check_format()
-        async with _Reaching(self), self._client.pipeline(transaction=False) as pipeline:
+        async with _CommandContext(self), self._client.pipeline(transaction=False) as pipeline:
             for command in commands:
                 pipeline.execute_command(*command)
             replies: list[Any] = await pipeline.execute()
@@ -183,13 +183,13 @@ class Store:
         # them.
         fields = (2 + len(more_keys), keys.ROOT, keys.NONE, *more_keys, *arguments)
         if self._replicas and name in _REPLICATED:
-            async with self._patient:
+            async with self._replicated_connections:
                 return await self._run(self._evaluate_replicated, name, fields)
         return await self._run(self._client.execute_command, name, fields)
 
     async def _run(self, evaluate: Callable[..., Awaitable[Any]], name: str, fields: tuple[Any, ...]) -> Any:
         source, digest = scripts.linked(name)
-        async with _Reaching(self):
+        async with _CommandContext(self):
             try:
                 return await evaluate("EVALSHA", digest, *fields)
             except NoScriptError:  # a new or restarted server
@@ -224,16 +224,16 @@ class Store:
             return reply
         raise TryAgainError("the slot moves")
 
-    async def _take_place(self) -> None:
+    async def _acquire_connection(self) -> None:
         """Wait until a connection is free."""
-        if self._room.locked():
+        if self._connections.locked():
             try:
                 async with asyncio.timeout(self._timeout):
-                    await self._room.acquire()
+                    await self._connections.acquire()
             except TimeoutError:
                 raise UnavailableError("all connections to Redis are busy") from None
         else:
-            await self._room.acquire()
+            await self._connections.acquire()
 
     async def _explain(self, error: Exception) -> ZoofleetError:
         """Translate a command's failure into a Zoofleet error. After a cluster error, also replace the client."""
@@ -261,7 +261,7 @@ class Store:
         await disconnect(self._client)
 
 
-class _Reaching:
+class _CommandContext:
     """A context manager for Redis commands that reserves a connection and translates redis-py's errors.
 
     It is a class because a generator-based context manager would make each command a third more expensive.
@@ -274,7 +274,7 @@ class _Reaching:
         self._cancellable = Cancellable()
 
     async def __aenter__(self) -> None:
-        await self._store._take_place()
+        await self._store._acquire_connection()
         self._cancellable.__enter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
@@ -284,6 +284,6 @@ class _Reaching:
             if isinstance(error, ERRORS):
                 raise await store._explain(error) from error
         finally:
-            store._room.release()
+            store._connections.release()
         if error is None:
             store._health.note_success()

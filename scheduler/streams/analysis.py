@@ -203,9 +203,9 @@ class Analysis:
             SourceUnavailableError: no response arrived in time. The time spent loading models does not count.
         """
         tasks = self._settings.tasks
-        patience = _SILENCE_SECONDS + 2 / max(frame_rate(task.video, self._recorder.source_rate) for task in tasks)
+        timeout = _SILENCE_SECONDS + 2 / max(frame_rate(task.video, self._recorder.source_rate) for task in tasks)
         if all(task.video.key_frames for task in tasks):
-            patience += _SILENCE_SECONDS  # a static scene may have only one key frame per minute
+            timeout += _SILENCE_SECONDS  # a static scene may have only one key frame per minute
         reading = asyncio.ensure_future(call.read())
         try:
             loaded_by = time.monotonic() + self._config.load_timeout
@@ -213,10 +213,10 @@ class Analysis:
                 if all(task.model in self._fleet.view.get(worker.worker_id, worker).loaded for task in tasks):
                     break
                 await asyncio.wait([reading], timeout=self._config.heartbeat_interval)
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(timeout):
                 return await reading
         except TimeoutError:
-            raise SourceUnavailableError(f"the source sent no frame for {patience:.0f} s") from None
+            raise SourceUnavailableError(f"the source sent no frame for {timeout:.0f} s") from None
         finally:
             reading.cancel()
 

@@ -40,7 +40,7 @@ class StreamChanges:
         self._store = store
         self._outputs = StreamOutputs(store, config)
         self._webhooks = Webhooks(store, config)
-        self._patience = 2 * config.lease
+        self._timeout = 2 * config.lease
 
     async def apply(
         self, streams: Sequence[Stream], *, create: bool, force: bool
@@ -52,13 +52,13 @@ class StreamChanges:
                 set.
             ZoofleetError: as `StreamStore.put`.
         """
-        planned = await self._store.plan(streams, create=create)
-        changing = [(old, new) for old, new in zip(planned, streams, strict=True) if old is not None]
+        stored = await self._store.preview_updates(streams, create=create)
+        changing = [(old, new) for old, new in zip(stored, streams, strict=True) if old is not None]
         refusable = [(old, new) for old, new in changing if not force and _removes_destination(old.settings, new)]
         leases: dict[str, Lease] = {}
 
         async def finish(stream: StoredStream, settings: Stream, *, keep_visits: bool = False) -> None:
-            leases[stream.key] = lease = await self._store.seize(stream, 2 * self._patience)
+            leases[stream.key] = lease = await self._store.seize(stream, 2 * self._timeout)
             has_exits = not keep_visits and _ends_visits(lease.stream, settings)
             await self._end(lease, lease.stream.settings if keep_visits else settings)
             await self._flush(lease, settings, force=force, has_exits=has_exits)
@@ -87,7 +87,7 @@ class StreamChanges:
             stream = await self._flushed(stream)  # flush first, because exit events cannot be undone
             if _ends_visits(stream, Stream()):
                 try:
-                    lease = await self._store.seize(stream, self._patience)
+                    lease = await self._store.seize(stream, self._timeout)
                     await self._end(lease, Stream())
                 except LeaseLostError:
                     raise UnavailableError("another call changed the camera at the same time; try again") from None
@@ -97,7 +97,7 @@ class StreamChanges:
 
     async def _flushed(self, stream: StoredStream) -> StoredStream:
         """Wait until a paused stream's records are written and its events delivered, then return the stream."""
-        deadline = time.monotonic() + self._patience
+        deadline = time.monotonic() + self._timeout
         while not stream.is_flushed:
             if time.monotonic() > deadline:
                 shown = stream.to_proto()
@@ -112,7 +112,7 @@ class StreamChanges:
 
     async def _end(self, lease: Lease, settings: Stream) -> None:
         try:
-            async with asyncio.timeout(self._patience):  # commits retry for as long as Redis refuses them
+            async with asyncio.timeout(self._timeout):  # commits retry for as long as Redis refuses them
                 await Recorder(self._store, lease).end(settings.tasks)
         except TimeoutError:
             raise UnavailableError("Redis is unavailable or full; try again") from None
@@ -124,7 +124,7 @@ class StreamChanges:
 
         async def attempt(flush: Callable[[Lease], Awaitable[None]], pending: str, *, is_removed: bool) -> None:
             try:
-                async with asyncio.timeout(self._patience):
+                async with asyncio.timeout(self._timeout):
                     await flush(lease)
             except LeaseLostError:
                 raise

@@ -10,7 +10,7 @@ import grpc
 
 from zoofleet._catalog import ModelName
 from zoofleet._wire.levels import level_of
-from zoofleet.scheduler.fleet.backlog import device_of, item_costs
+from zoofleet.scheduler.fleet.backlog import device_of, refresh_item_costs
 from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.store.store import Store
@@ -58,7 +58,7 @@ class Costs:
 
     async def refresh(self) -> None:
         """Read the latest measurements."""
-        costs = await item_costs(self._store, self._fleet.view.values())
+        costs = await refresh_item_costs(self._store, self._fleet.view.values())
         self._by_device = {device: expected_item_seconds(seconds) for device, seconds in costs.items()}
 
     def load(self, settings: Stream, source_rate: float, worker: WorkerRecord | None, demand: Demand | None) -> float:

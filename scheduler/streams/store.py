@@ -206,7 +206,7 @@ class StreamStore:
         (reply,) = await self._put([settings], create=create, update=update)
         return StoredStream.parse(reply[1])
 
-    async def plan(self, streams: Sequence[Stream], *, create: bool) -> Sequence[StoredStream | None]:
+    async def preview_updates(self, streams: Sequence[Stream], *, create: bool) -> Sequence[StoredStream | None]:
         """Dry-run `put_all`. For each stream, return its stored version if it would be updated, otherwise None."""
         replies = await self._put(streams, create=create, update=True, dry_run=True)
         return [StoredStream.parse(fields) if change == b"UPDATED" else None for change, fields in replies]

@@ -9,7 +9,7 @@ from zoofleet._catalog import shown_name
 from zoofleet._values.verdict import errors_of
 from zoofleet._wire.status import from_status
 from zoofleet.errors import FailedPreconditionError
-from zoofleet.scheduler.queue.job_reader import JobReader, job_not_found, reach_end
+from zoofleet.scheduler.queue.job_reader import JobReader, is_last_page, job_not_found
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import vision_pb2
 
@@ -57,7 +57,7 @@ async def read_errors(jobs: JobReader, tenant: str, job_id: str, after: int) -> 
                     return ErrorPage(job, rows, after)
                 rows.append(row)
             after = stored.position
-        if reach_end(results) or len(rows) == job.errors:
+        if is_last_page(results) or len(rows) == job.errors:
             return ErrorPage(job, rows, None)
     return ErrorPage(job, rows, after)
 

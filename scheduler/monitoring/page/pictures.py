@@ -21,7 +21,7 @@ from zoofleet._values.outcomes import OUTCOME_KINDS
 from zoofleet._values.pictures import annotate
 from zoofleet._values.results import Detections, Flow, Outcome, Result
 from zoofleet.errors import NotFoundError, ZoofleetError
-from zoofleet.scheduler.queue.recent_results import MOST, Newest, NewResult
+from zoofleet.scheduler.queue.recent_results import MAX_PER_TENANT, Newest, NewResult
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import vision_pb2
@@ -89,7 +89,7 @@ class Pictures:
         calls = now - self._looked.get(whose, -math.inf) >= _LOOK_SECONDS
         if calls:
             self._looked = {each: at for each, at in self._looked.items() if now - at < _LOOK_SECONDS} | {whose: now}
-        entries = await self._store.run("look", whose, _KEPT_MS, int(calls))
+        entries = await self._store.run("list_previews", whose, _KEPT_MS, int(calls))
         return [Picture(**json.loads(entry.split(b" ", 2)[2])) for entry in reversed(entries)]
 
     async def read(self, tenant: str, name: str) -> bytes:
@@ -123,23 +123,25 @@ class Pictures:
 
     async def _draw_for(self, whose: str) -> None:
         """Draw the newest results that are not shown yet: enough to fill the page, or one if it is full."""
-        entries = await self._store.run("look", whose, _KEPT_MS, 0)
+        entries = await self._store.run("list_previews", whose, _KEPT_MS, 0)
         shown = [entry.partition(b" ")[0].decode() for entry in entries]
-        oldest = shown[0] if len(shown) >= MOST else ""
-        room = max(MOST - len(shown), 1)
+        oldest = shown[0] if len(shown) >= MAX_PER_TENANT else ""
+        room = max(MAX_PER_TENANT - len(shown), 1)
         for new in self._newest.of("" if whose == "*" else whose):
             if not room or new.name <= oldest:
                 break
-            if new.name in shown or new.is_hopeless:
+            if new.name in shown or new.cannot_be_shown:
                 continue
             drawn = await asyncio.to_thread(_draw, new)
             if drawn is not None:
                 about = json.dumps(asdict(drawn[0]), separators=(",", ":"))
-                is_kept = await self._store.run("show", whose, new.name, new.job_id, about, drawn[1], MOST, _KEPT_MS)
-                new.is_hopeless = not is_kept
+                is_kept = await self._store.run(
+                    "store_preview", whose, new.name, new.job_id, about, drawn[1], MAX_PER_TENANT, _KEPT_MS
+                )
+                new.cannot_be_shown = not is_kept
                 room -= is_kept
             else:
-                new.is_hopeless = True
+                new.cannot_be_shown = True
 
 
 def _draw(new: NewResult) -> tuple[Picture, bytes] | None:

@@ -102,7 +102,7 @@ class Refill:
         self._bytes += source.ByteSize() + _ROW_BYTES * (1 + len(source.columns))
         return self._bytes < _REFILL_BYTES
 
-    def plan(self, table: Table, snapshot: Snapshot, change: Change, newer_jobs: Any) -> None:
+    def add_to(self, table: Table, snapshot: Snapshot, change: Change, newer_jobs: Any) -> None:
         """Add the rewritten data files to `change`. Rows of `newer_jobs`, an Arrow array of names, are unchanged."""
 
         def places_of(rows: Any) -> list[int | None]:

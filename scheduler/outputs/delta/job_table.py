@@ -146,7 +146,7 @@ class JobTable:
     def refill(self, number: int, values: Refill) -> None:
         """Commit new pass-through values for existing rows. `number` must differ between the calls of one job."""
         name = f"zoofleet/{job_name(self._job.job_id)}/columns-{number}"
-        self._commit(name, lambda now, change: values.plan(self.table, now, change, self._newer(now)))
+        self._commit(name, lambda now, change: values.add_to(self.table, now, change, self._newer(now)))
 
     def finish(self, parts: Sequence[PartEntry], inventory: Inventory | None, inputs: Storage) -> Ending:
         """Make the last commit of a finished job: add its remaining files, prune, and clean up."""
@@ -157,13 +157,13 @@ class JobTable:
         waiting = _uncommitted(parts)
         pruner = None if inventory is None else Pruner(self._job, inventory, inputs, self.table.folder)
 
-        def plan(snapshot: Snapshot, change: Change) -> None:
+        def build(snapshot: Snapshot, change: Change) -> None:
             own = [file for file in (*snapshot.files, *waiting) if self._job.job_id in file.name]
             self.table.folder.require_sizes({file.name: file.size for file in own})
             self._merge(snapshot, change, waiting, pruner, inputs)
             change.is_forced = bool(parts)  # marks the output as complete
 
-        change = self._commit(self._name(waiting) + END, plan)
+        change = self._commit(self._name(waiting) + END, build)
         self.table.delete([*change.obsolete, *(name for part in parts for name in part.get("obsolete", ()))])
         self._index.delete()
         collect_attachments(self.table)
@@ -195,8 +195,8 @@ class JobTable:
         last: float = next((part["time"] for part in reversed(parts) if "time" in part), 0.0)
         return bool(self._interval) and time.time() - last >= self._interval / 2
 
-    def _commit(self, name: str, plan: Callable[[Snapshot, Change], None]) -> Change:
-        return self.table.commit(name, plan, self._job.create)
+    def _commit(self, name: str, build: Callable[[Snapshot, Change], None]) -> Change:
+        return self.table.commit(name, build, self._job.create)
 
     def _newer(self, snapshot: Snapshot) -> Any:
         return newer_jobs(snapshot, self._job.job_id, self._job.create)
@@ -231,7 +231,7 @@ class JobTable:
         pruner: Pruner | None = None,
         inputs: Storage | None = None,
     ) -> None:
-        """Plan a commit that adds the `staged` data files, and removes the rows that they replace or that are pruned.
+        """Build a commit that adds the `staged` data files, and removes the rows that they replace or that are pruned.
 
         `inputs` opens the job's input files, and is passed only for the job's last commit.
         """
@@ -415,7 +415,7 @@ class JobTable:
         return self.table.write_copy(batches(), change)
 
     def _amend(self, snapshot: Snapshot, change: Change, staged: DataFile, requeued: Requeued) -> None:
-        """Plan a commit that replaces the errors of dead letters. Rows that a later job has written are kept."""
+        """Build a commit that replaces the errors of dead letters. Rows that a later job has written are kept."""
         found: dict[tuple[str, int | None], str] = {}
         manifest = None
         own = model_part(model_name_of(self._job.spec.tasks[0]))

@@ -216,14 +216,14 @@ class Table:
                 change.removed.append(file)
                 change.removed_rows += int(dropped.sum())
 
-    def commit(self, transaction: str, plan: Callable[[Snapshot, Change], None], time: int = 0) -> Change:
+    def commit(self, transaction: str, build: Callable[[Snapshot, Change], None], time: int = 0) -> Change:
         """Commit a change idempotently, and return it. After a repeated call, only `pruned_rows` is filled in.
 
         The table first gets the job's columns and any missing statistics, in commits of their own.
 
         Args:
             transaction: a unique name for the change, by which a repeated call is recognized.
-            plan: fills in the change for a version. It is called again if another writer commits first.
+            build: fills in the change for a version. It is called again if another writer commits first.
             time: the job's creation time, in milliseconds, which is stored with the transaction.
 
         Raises:
@@ -241,7 +241,7 @@ class Table:
                     if adds_statistics:
                         altered = self._with_statistics(snapshot, change)
                     if not altered:
-                        plan(snapshot, change)
+                        build(snapshot, change)
                 except ZoofleetError:
                     self.delete(change.scratch)
                     raise

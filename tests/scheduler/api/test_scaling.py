@@ -25,7 +25,7 @@ from tests.support.waiting import until
 
 from zoofleet._cli import deletion_costs
 from zoofleet.errors import UnavailableError
-from zoofleet.scheduler.fleet.backlog import item_costs
+from zoofleet.scheduler.fleet.backlog import refresh_item_costs
 from zoofleet.scheduler.fleet.registry import WorkerRecord
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
@@ -261,6 +261,8 @@ def record(name: str, milliseconds: float) -> WorkerRecord:
 
 async def test_workers_that_are_not_warm_change_no_cost(store: Store) -> None:
     warm = [record("a", 100), record("b", 100)]
-    assert (await item_costs(store, warm))["cpu"] == {MODEL: 0.1}
-    assert (await item_costs(store, [*warm, record("slow at first", 9000), record("new", 0)]))["cpu"] == {MODEL: 0.1}
-    assert (await item_costs(store, []))["cpu"] == {MODEL: 0.1}, "it is known when nobody is left"
+    assert (await refresh_item_costs(store, warm))["cpu"] == {MODEL: 0.1}
+    assert (await refresh_item_costs(store, [*warm, record("slow at first", 9000), record("new", 0)]))["cpu"] == {
+        MODEL: 0.1
+    }
+    assert (await refresh_item_costs(store, []))["cpu"] == {MODEL: 0.1}, "it is known when nobody is left"

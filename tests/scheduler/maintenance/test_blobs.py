@@ -291,7 +291,7 @@ async def test_what_a_redis_that_lost_its_data_leaves_is_deleted(cluster: Cluste
     await until(lambda: cluster.store.call("GET", keys.BLOB_STORE))  # until then, uploads are told to come again
     kept = await cluster.client.create([bytes(70_000)])
     await until(lambda: has_files(blobs, 1))
-    await further_calls(Blobs, "tend", 3)  # two whole sweeps
+    await further_calls(Blobs, "touch_and_delete_abandoned", 3)  # two whole sweeps
     await cluster.start_worker("a")
     assert not (await cluster.client.results(kept))["item-0"].HasField("error")
 
@@ -373,7 +373,7 @@ async def test_folders_of_clusters_that_are_gone_are_deleted_and_no_others(clust
         return not (blobs / "old").exists()
 
     await until(swept)
-    await further_calls(Blobs, "tend", 3)
+    await further_calls(Blobs, "touch_and_delete_abandoned", 3)
     assert all((blobs / folder / "results" / "job" / "file").exists() for folder in ("live", "foreign", "unsigned"))
 
 

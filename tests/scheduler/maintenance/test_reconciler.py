@@ -17,7 +17,7 @@ from zoofleet.errors import JobNotFoundError
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.jobs.controls import Controls, JobUpdate
 from zoofleet.scheduler.maintenance.archiver import Archive
-from zoofleet.scheduler.maintenance.reconciler import mend
+from zoofleet.scheduler.maintenance.reconciler import repair
 from zoofleet.scheduler.outputs.writer import OutputWriter
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.queue import Queue
@@ -31,7 +31,7 @@ async def lose(store: Store, *commands: tuple[Any, ...]) -> tuple[int, int]:
     """Take data away as no script does, and have them looked through as after a restart."""
     await store.call_many([(name, f"{keys.ROOT}:{key}", *fields) for name, key, *fields in commands])
     await store.call("DEL", f"{keys.ROOT}:mending")
-    return await mend(store)
+    return await repair(store)
 
 
 async def finish(queue: Queue, job_id: str) -> list[str]:
@@ -49,7 +49,7 @@ async def test_a_sound_store_is_left_as_it_is(store: Store, queue: Queue) -> Non
     paused = await put(queue, 5, tenant="d")
     await Controls(store).pause(paused)
     before = (await read_dump(store.call)).content
-    assert await mend(store) == (0, 0)
+    assert await repair(store) == (0, 0)
     after = (await read_dump(store.call)).content
     assert {name: value for name, value in after.items() if name != "mending"} == before
     assert (await queue.get(done)).finished
@@ -140,14 +140,14 @@ async def test_it_is_done_once_for_each_process_and_by_pages(store: Store, queue
     for _ in range(12):
         await put(queue, 1, tenant="many")
     pages = 0
-    while (await store.run("mend", 10))[0]:
+    while (await store.run("repair", 10))[0]:
         pages += 1
     assert pages >= 4
-    assert await store.run("mend", 10) == [0, 0, 0]
+    assert await store.run("repair", 10) == [0, 0, 0]
     await store.call("DEL", f"{keys.ROOT}:lane:many:{MODEL}")
-    assert await mend(store) == (0, 0)  # the same process has lost nothing
+    assert await repair(store) == (0, 0)  # the same process has lost nothing
     await store.call("HSET", f"{keys.ROOT}:mending", "process", "another")
-    assert (await mend(store))[0] == 12
+    assert (await repair(store))[0] == 12
 
 
 async def test_an_output_that_lost_its_place_in_the_index_is_written(

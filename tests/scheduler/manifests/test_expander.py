@@ -197,7 +197,7 @@ async def test_a_job_waits_for_room_that_others_take_and_not_for_its_own(cluster
         return "20000 bytes" in (await cluster.client.get(name)).wait_reason.message
 
     await until(waits)
-    await further_calls(Window, "hinder", 2 + cluster.config.load_timeout / cluster.config.sweep_interval)
+    await further_calls(Window, "set_wait_reason", 2 + cluster.config.load_timeout / cluster.config.sweep_interval)
     await cluster.client.jobs.CancelJob(jobs_pb2.CancelJobRequest(name=other))
     assert len(await cluster.client.results(name)) == 30
     assert (await cluster.client.get(name)).state == SUCCEEDED

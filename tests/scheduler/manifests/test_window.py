@@ -266,7 +266,7 @@ async def test_a_job_that_nobody_knows_to_expand_is_found_again(queue: Queue, st
         key for key in await left_over(store) if key.partition(":")[0] in {"expanding", "lane", "heads", "waiting"}
     ]
     await store.call("DEL", *(f"{keys.ROOT}:{key}" for key in lanes))
-    while (await store.run("mend", 100))[0]:
+    while (await store.run("repair", 100))[0]:
         pass
     assert await window.share("a", 60, ()) == {job_id}
     assert [item.item_id for item in (await claim(queue, 8)).items] == [f"item-{index}" for index in range(4, 8)]

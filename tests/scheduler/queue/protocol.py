@@ -398,7 +398,7 @@ class Protocol(RuleBasedStateMachine):
         """Look for what a loss of data has torn apart, where there is nothing of the kind."""
         self.do(self.store.call("DEL", f"{keys.ROOT}:mending"))
         while True:
-            more, requeued, dropped = self.do(self.store.run("mend", 100))
+            more, requeued, dropped = self.do(self.store.run("repair", 100))
             assert (requeued, dropped) == (0, 0), "something was mended that was whole"
             if not more:
                 return

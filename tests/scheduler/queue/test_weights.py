@@ -186,7 +186,7 @@ async def test_the_weights_of_a_lost_cluster_are_reported(scheduler, tmp_path, c
     await add(scheduler, b"ours")
     (lost := tmp_path / "blobs" / "0123.weights" / "digest-1").mkdir(parents=True)
     (lost / "0").write_bytes(b"theirs")
-    await scheduler._queue.weights._blobs.tend()
+    await scheduler._queue.weights._blobs.touch_and_delete_abandoned()
     warnings = {record.getMessage() for record in caplog.records if "is gone" in record.getMessage()}
     assert len(warnings) == 1 and "/0123.weights holds" in warnings.pop()
     assert (lost / "0").exists()

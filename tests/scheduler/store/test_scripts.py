@@ -56,7 +56,7 @@ async def test_scripts_have_all_that_they_name_and_no_more(store: Store) -> None
         code = await store.call("EVAL", "return string.dump(assert(loadstring(ARGV[1])))", 0, source)
         assert globals_of(code) <= GIVEN, name
         assert source.count("\n") == (scripts.prelude() + script).count("\n"), "errors name other lines"
-    assert "local function stage" not in scripts.linked("pulse")[0]
+    assert "local function stage" not in scripts.linked("health_check")[0]
 
 
 async def test_a_missing_or_unknown_argument_is_refused(store):

@@ -20,7 +20,7 @@ local committed, errors, seen, since, last =
 if tonumber(seen) ~= committed - errors or now - last > MAX_GAP then
   since = now
   redis.call('HSET', name, 'access:reason', reason, 'access:successes', whole(committed - errors), 'access:since', now)
-  tell('job ' .. job)
+  publish_event('job ' .. job)
 end
 redis.call('HSET', name, 'access:last', now)
 return now - since

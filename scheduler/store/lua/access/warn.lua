@@ -18,5 +18,5 @@ if redis.call('EXISTS', name) == 0 or warnings[topic] or count >= MAX_WARNINGS t
 end
 warnings[topic] = warning
 redis.call('HSET', name, 'access:warnings', cjson.encode(warnings))
-tell('job ' .. job)
+publish_event('job ' .. job)
 return 1

@@ -39,6 +39,6 @@ if expire then
   local before, after = table.concat({job, tenant, held, request}, ':'), table.concat({job, tenant, whole(held - bytes), request}, ':')
   redis.call('ZREM', key('endings'), before)
   redis.call('ZADD', key('endings'), expire, after)
-  redis.call('PEXPIREAT', name .. ':segments', expire + SURPLUS)
+  redis.call('PEXPIREAT', name .. ':segments', expire + EXPIRY_MARGIN)
 end
 return 'OK'

@@ -25,10 +25,10 @@ local PRIORITY_STEP, JOB_STEP = 2 ^ 44, 32
 -- have been in flight when the worker died.
 local PROOF_MS = 500
 -- Time to live, in milliseconds, of the records of a worker's death, shutdown or faults.
-local MEMORY = 600 * 1000
+local WORKER_RECORD_TTL = 600 * 1000
 -- Extra time to live, in milliseconds, of keys that a sweep should delete first. The sweep's UNLINK frees memory in the
 -- background, whereas Redis blocks while it frees an expired key, however large.
-local SURPLUS = 3600 * 1000
+local EXPIRY_MARGIN = 3600 * 1000
 -- Added to a job's score in `expanding`, the index of jobs whose manifests are being read, if the job has shards,
 -- skip_done or a feature level above 3. Older schedulers then see a lock that never expires, and never read the job's
 -- manifest.
@@ -94,7 +94,7 @@ local function run_when_full()
 end
 
 -- Publishes an event to all schedulers.
-local function tell(message)
+local function publish_event(message)
   redis.call('PUBLISH', key('events'), message)
 end
 

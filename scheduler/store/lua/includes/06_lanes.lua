@@ -97,7 +97,7 @@ local function pause_job(job, reason)
     redis.call('ZADD', name .. ':parked', redis.call('ZSCORE', key('lane', lane, model), entry), member)
     dequeue(lane, model, entry)
   end
-  tell('job ' .. job)
+  publish_event('job ' .. job)
 end
 
 local function resume_job(job)
@@ -112,6 +112,6 @@ local function resume_job(job)
     local _, task, first, count = unpack(split(entry, ':'))
     enqueue(lane, job, model, parked[place + 1], task, first, count)
   end
-  tell('job ' .. job)
-  tell('work')
+  publish_event('job ' .. job)
+  publish_event('work')
 end

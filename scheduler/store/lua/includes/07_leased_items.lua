@@ -1,12 +1,12 @@
 -- Enforces the limit on a tenant's leased items.
 
 -- Makes a tenant's queued work visible to claims again, if `hold_back` has hidden it.
-local function let_go(tenant)
+local function undo_hold_back(tenant)
   if redis.call('SREM', key('held_back'), tenant) == 1 then
     for _, model in ipairs(redis.call('ZRANGE', key('heads', tenant), 0, -1)) do
       note_head(tenant, model)
     end
-    tell('work')
+    publish_event('work')
   end
 end
 
@@ -28,7 +28,7 @@ local function count_returned(tenant, items)
     if redis.call('HINCRBY', key('running'), tenant, 0 - items) <= 0 then
       redis.call('HDEL', key('running'), tenant)
     end
-    let_go(tenant)
+    undo_hold_back(tenant)
   end
 end
 

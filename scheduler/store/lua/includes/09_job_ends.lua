@@ -32,7 +32,7 @@ local function expire_job(job, now)
     name, name .. ':ids', name .. ':window', name .. ':done', name .. ':results', name .. ':segments',
     name .. ':parts', name .. ':files', key('request', request),
   }) do
-    redis.call('PEXPIREAT', ending, expire + SURPLUS)
+    redis.call('PEXPIREAT', ending, expire + EXPIRY_MARGIN)
   end
 end
 
@@ -94,12 +94,12 @@ local function finish(job, state, added)
     -- Let a scheduler claim the output now, to write the last part. An output that is locked by a writer, or is in a
     -- backoff after an error, keeps its scheduled time.
     schedule_output(job, now)
-    tell('output')
+    publish_event('output')
   end
   if state == FAILED then
-    tell('failed ' .. job)
+    publish_event('failed ' .. job)
   end
-  tell('job ' .. job)
+  publish_event('job ' .. job)
 end
 
 -- Ends a job before all items have run. The missing results are counted as errors but not stored; readers generate an
@@ -110,7 +110,7 @@ local function end_early(job, state, error)
   redis.call('HSET', name, 'committed', results, 'error', error)
   redis.call('HINCRBY', name, 'errors', results - committed)
   finish(job, state, 0)
-  tell('cancel ' .. job)
+  publish_event('cancel ' .. job)
 end
 
 -- Fails a job whose deadline has passed, unless it has already finished.
@@ -220,7 +220,7 @@ local function count_results(job, task, stored, failed, bytes, latest)
   end
   count_bytes(tenant, bytes)
   if goes_on then
-    tell('job ' .. job)
+    publish_event('job ' .. job)
   end
   return goes_on, results
 end
@@ -236,7 +236,7 @@ local function forget(job, tenant, result_bytes, request)
   redis.call('ZREM', key('endings'), table.concat({job, tenant, result_bytes, request}, ':'))
   redis.call('ZREM', key('tenant', tenant, 'endings'), job)
   count_bytes(tenant, 0 - result_bytes)
-  tell('job ' .. job)
+  publish_event('job ' .. job)
 end
 
 -- Deletes up to `most` expired jobs, and returns how many. This also releases the quota of jobs whose keys Redis has

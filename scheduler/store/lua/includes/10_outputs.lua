@@ -24,5 +24,5 @@ local function end_output(job)
   if not is_active(job) then
     expire_job(job, now)
   end
-  tell('job ' .. job)
+  publish_event('job ' .. job)
 end

@@ -115,7 +115,7 @@ end
 -- Lets Redis delete an upload's keys soon after `ttl` milliseconds, in case no scheduler does.
 local function expire_upload_keys(job, ttl)
   for _, part in ipairs({'items', 'ids', 'seen', 'done', 'results', 'progress'}) do
-    redis.call('PEXPIRE', key('job', job, part), ttl + SURPLUS)
+    redis.call('PEXPIRE', key('job', job, part), ttl + EXPIRY_MARGIN)
   end
 end
 
@@ -148,7 +148,7 @@ local function stage(job, tenant, tasks, at, prefix)
       if other and other ~= job and redis.call('SISMEMBER', key('uploads', 'broken'), other) == 1 then
         discard(other)
       end
-      redis.call('SET', upload, job, 'PX', ttl + SURPLUS)
+      redis.call('SET', upload, job, 'PX', ttl + EXPIRY_MARGIN)
     end
   end
   expire_upload_keys(job, ttl)

@@ -35,7 +35,7 @@ local function count_attempt(lease, index, why, max_attempts, status, verdict_ms
   if why == 'DIED' then
     local blame = key('blame', lease.instance)
     redis.call('HSET', blame, lease.job .. ':' .. place, 1, 'time', now_ms())
-    redis.call('PEXPIRE', blame, MEMORY)
+    redis.call('PEXPIRE', blame, WORKER_RECORD_TTL)
   end
   if attempts < max_attempts then
     enqueue_alone(lease.job, lease.task, index, attempts)
@@ -86,7 +86,7 @@ local function hand_back(lease, why, max_attempts, status, verdict_ms)
       enqueue(tenant, lease.job, model, whole(score + 2 * lease.task - 1), lease.task, lease.first, lease.count)
     end
   end
-  tell('work')
+  publish_event('work')
 end
 
 -- Undoes the attempts that were counted while a worker process was presumed dead. Called on each of its heartbeats, but
@@ -107,5 +107,5 @@ local function forgive(instance)
     end
   end
   redis.call('DEL', blame)
-  tell('work')
+  publish_event('work')
 end

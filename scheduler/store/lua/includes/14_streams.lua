@@ -18,7 +18,7 @@ local function release_stream(stream, cause)
     redis.call('HSET', key('stream', stream), 'cause', cause)
   end
   set_stream_lease(stream, 0)
-  tell('streams')
+  publish_event('streams')
 end
 
 -- Drops the entries of a stream's log that are older than its retention.

@@ -53,7 +53,7 @@ local function append(job, place, precedence, is_retry)
     redis.call('HINCRBY', name, 'left:' .. task, count)
     enqueue(tenant, job, redis.call('HGET', name, 'model:' .. task), whole(score + 2 * task - precedence), task, first, count)
   end
-  tell('work')
+  publish_event('work')
   for task = 0, #failed > 0 and tasks - 1 or -1 do
     local size = 0
     for _, item in ipairs(failed) do

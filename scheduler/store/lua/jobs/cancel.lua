@@ -15,6 +15,6 @@ if is_active(ARGV[1]) then
 -- Also cancel a succeeded job whose output is failing and being retried, because clients see it as running.
 elseif tonumber(state) == SUCCEEDED and failure and has_output_to_come(ARGV[1]) then
   redis.call('HSET', key('job', ARGV[1]), 'state', CANCELLED)
-  tell('job ' .. ARGV[1])
+  publish_event('job ' .. ARGV[1])
 end
 return 1

@@ -133,7 +133,7 @@ end
 -- Returns whether the tenant may skip the queue, and if so charges the job's cost to its virtual time. The tenant must
 -- have nothing queued or running, in which case it would be served next anyway. MAX_LEAD keeps a tenant with many small
 -- jobs from getting more than its share.
-local function may_go_ahead()
+local function try_skip_queue()
   if redis.call('HEXISTS', key('turns'), tenant) + redis.call('HEXISTS', key('running'), tenant) > 0 then
     return false
   end
@@ -146,7 +146,7 @@ local function may_go_ahead()
 end
 
 -- Tries to lease the whole job to the worker without queueing it. If other work is queued or the worker is full, the
--- tenant must be allowed to skip the queue (`may_go_ahead`). Returns the fencing token, the time in milliseconds and
+-- tenant must be allowed to skip the queue (`try_skip_queue`). Returns the fencing token, the time in milliseconds and
 -- whether the job goes ahead of other work; or nil if the job must be queued.
 local function hand_over()
   if redis.call('EXISTS', key('heads', QUARANTINE), key('reserved'), key('alone', worker), key('faults', worker)) > 0 then
@@ -156,7 +156,7 @@ local function hand_over()
   local goes_ahead = is_full == '1' or redis.call('EXISTS', key('turns')) == 1
   if registered ~= instance or suspect or draining or held_by(worker) + items > window * (goes_ahead and 2 or 1)
     or (redis.call('HGET', key('running'), tenant) or 0) + items > tonumber(max_running)
-    or goes_ahead and not may_go_ahead() then
+    or goes_ahead and not try_skip_queue() then
     return nil
   end
   local token, now = grant(job, tenant, 0, 0, items, items, worker, instance, tonumber(lease_ms))
@@ -254,5 +254,5 @@ end
 if deadline ~= '0' and is_active(job) then
   set_deadline(job, tonumber(deadline))
 end
-tell(expanding and 'expand' or 'work')
+publish_event(expanding and 'expand' or 'work')
 return {'OK', redis.call('HGETALL', name)}

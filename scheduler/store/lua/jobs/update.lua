@@ -34,5 +34,5 @@ end
 if ARGV[4] ~= '' then
   set_deadline(job, tonumber(ARGV[4]))
 end
-tell('job ' .. job)
+publish_event('job ' .. job)
 return 'OK'

@@ -66,7 +66,7 @@ end
 -- is cheaper than building a table.
 local builders, loaded, refused = ',' .. builder_names .. ',', set_of(loaded_models), set_of(refused_models)
 
-local function runs(queued)
+local function can_run(queued)
   local pool, model = split_pool(queued)
   local name, level = string.match(pool, '^([^+]*)%+?(%d*)')
   return (name == '' or name == worker_pool) and (tonumber(level) or 0) % RANGE_LEVEL <= tonumber(worker_level)
@@ -213,7 +213,7 @@ local function lease(lane, model, entry, score)
   redis.call('HDEL', key('skips'), job .. ':' .. task)
   if tonumber(state) == QUEUED then
     redis.call('HSET', name, 'state', RUNNING, 'start', now)
-    tell('start ' .. job)
+    publish_event('start ' .. job)
   end
   local attempts = tonumber(redis.call('HGET', name .. ':attempts', task .. ':' .. indices[1]) or 0)
   -- Assume that the unread part of a manifest is as long as the part that has been read.
@@ -261,7 +261,7 @@ end
 -- Returns the model, entry and score of the first entry that this worker can run. `lane` is a tenant or QUARANTINE.
 local function head_of(lane)
   for _, model in ipairs(redis.call('ZRANGE', key('heads', lane), 0, -1)) do
-    if runs(model) then
+    if can_run(model) then
       local entry, score = first_entry(lane, model)
       if entry then
         return model, entry, score
@@ -289,7 +289,7 @@ local function choose(tenant)
   for place = 1, #heads, 2 do
     local other, other_score = heads[place], heads[place + 1]
     local same_priority = math.floor(other_score / PRIORITY_STEP) == math.floor(score / PRIORITY_STEP)
-    if same_priority and is_loaded(other) and runs(other) and first_entry(tenant, other) then
+    if same_priority and is_loaded(other) and can_run(other) and first_entry(tenant, other) then
       redis.call('HINCRBY', skips, job .. ':' .. task, 1)
       return other, first_entry(tenant, other)
     end
@@ -329,7 +329,7 @@ end
 local function next_tenant()
   local tenant, turn
   for _, model in ipairs(redis.call('SMEMBERS', key('models'))) do
-    if runs(model) then
+    if can_run(model) then
       local first, score = first_waiting(model)
       if first and (not turn or score < turn or (score == turn and first < tenant)) then
         tenant, turn = first, score

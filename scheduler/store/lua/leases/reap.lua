@@ -23,7 +23,7 @@ end
 -- Returns the cause of an expired lease: DIED only if its worker process got the items and has vanished. If the worker
 -- is alive, shut down cleanly or never saw the items, the scheduler must have been killed or paused, or have missed the
 -- claim's reply, so the items are INNOCENT.
-local function why(lease)
+local function expiry_cause(lease)
   if not lease.sent or redis.call('EXISTS', key('departed', lease.instance)) == 1 then
     return 'INNOCENT'
   end
@@ -32,7 +32,7 @@ end
 
 -- Requeues up to `most` of a job's postponed items whose backoff has ended, and returns how many. An item with failed
 -- attempts gets a queue entry of its own; other consecutive items of a task share one.
-local function bring_back(job, most)
+local function requeue_postponed(job, most)
   local name = key('job', job)
   local tenant, score, throttled = unpack(redis.call('HMGET', name, 'tenant', 'score', 'throttled:until'))
   if not is_active(job) then -- Redis lost it, or an older scheduler without retries ended it
@@ -75,10 +75,10 @@ local function bring_back(job, most)
   end
   if throttled and (not next_time or tonumber(throttled) <= now_ms()) then
     redis.call('HDEL', name, 'throttled:reason', 'throttled:until')
-    tell('job ' .. job)
+    publish_event('job ' .. job)
   end
   if #items > 0 then
-    tell('work')
+    publish_event('work')
   end
   return #items
 end
@@ -95,7 +95,7 @@ local function recount_running(tenant)
   end
   if items < tonumber(redis.call('HGET', key('running'), tenant) or 0) then
     redis.call('HSET', key('running'), tenant, items)
-    let_go(tenant)
+    undo_hold_back(tenant)
   end
 end
 
@@ -105,7 +105,7 @@ for _, token in ipairs(leases) do
   local job, task, start = unpack(redis.call('HMGET', key('lease', token), 'job', 'task', 'start'))
   local lease = job and find_lease(token, job, task, start)
   if lease then
-    hand_back(lease, why(lease), tonumber(ARGV[1]), ARGV[2], tonumber(ARGV[3]))
+    hand_back(lease, expiry_cause(lease), tonumber(ARGV[1]), ARGV[2], tonumber(ARGV[3]))
   else
     redis.call('ZREM', key('leases'), token)
   end
@@ -126,7 +126,7 @@ for _, job in ipairs(overdue) do
 end
 local returned = 0
 for _, job in ipairs(due('postponed')) do
-  returned = returned + bring_back(job, MOST_ENTRIES - returned)
+  returned = returned + requeue_postponed(job, MOST_ENTRIES - returned)
 end
 local held_back = redis.call('SRANDMEMBER', key('held_back'))
 if held_back then
@@ -136,7 +136,7 @@ end
 if redis.call('EXISTS', key('leases')) == 0 then
   for _, tenant in ipairs(redis.call('HKEYS', key('running'))) do
     redis.call('HDEL', key('running'), tenant)
-    let_go(tenant)
+    undo_hold_back(tenant)
   end
 end
 local most = math.max(#leases, #verdicts, #uploads, expired, #overdue)

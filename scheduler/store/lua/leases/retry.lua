@@ -30,7 +30,7 @@ lease.postponed = lease.postponed or ' '
 -- Returns whether an item whose server has asked for a delay of `wait` milliseconds may wait without using up a retry.
 -- It may unless the job has had no success for ARGV[6] plus the longest such delay, because a server could reject every
 -- request forever.
-local function is_free(wait)
+local function try_free_wait(wait)
   local committed, errors, state = unpack(redis.call('HMGET', name, 'committed', 'errors', 'throttled'))
   local successes = (tonumber(committed) or 0) - (tonumber(errors) or 0)
   local seen, since, longest = string.match(state or '', '(%S+) (%S+) (%S+)')
@@ -44,10 +44,10 @@ end
 
 -- Sets the job's wait reason, unless `reason` is empty or the current wait lasts until `ends` or later. reap.lua clears
 -- it when the wait ends.
-local function explain(reason, ends)
+local function set_throttle_reason(reason, ends)
   if reason ~= '' and ends > tonumber(redis.call('HGET', name, 'throttled:until') or 0) then
     if redis.call('HSET', name, 'throttled:reason', reason, 'throttled:until', whole(ends)) > 0 then
-      tell('job ' .. job)
+      publish_event('job ' .. job)
     end
   end
 end
@@ -59,7 +59,7 @@ for place = 7, #ARGV, 4 do
   -- Skip items that are already postponed: the scheduler repeats this call if the reply was lost.
   if is_open and not string.find(lease.postponed, ' ' .. index .. ' ', 1, true) then
     local wait, retries = tonumber(ARGV[place + 1]), 0
-    if not (ARGV[place + 2] == '1' and is_free(wait)) then
+    if not (ARGV[place + 2] == '1' and try_free_wait(wait)) then
       retries = redis.call('HINCRBY', name .. ':retries', item, 1)
     end
     if retries > tonumber(most or 0) then
@@ -68,7 +68,7 @@ for place = 7, #ARGV, 4 do
       local pause = retries == 0 and wait or math.max(math.min(ARGV[5] * 2 ^ (retries - 1), LONGEST), wait)
       redis.call('ZADD', name .. ':postponed', whole(now + pause), item)
       redis.call('ZADD', key('postponed'), 'LT', whole(now + pause), job)
-      explain(ARGV[place + 3], now + pause)
+      set_throttle_reason(ARGV[place + 3], now + pause)
       postponed = postponed + 1
       lease.postponed = lease.postponed .. index .. ' '
     end
@@ -81,6 +81,6 @@ else
   count_answered(lease.token, postponed)
 end
 if postponed > 0 and redis.call('HEXISTS', name, 'expanding') == 1 then
-  tell('job ' .. job) -- postponed items leave room in the manifest's window
+  publish_event('job ' .. job) -- postponed items leave room in the manifest's window
 end
 return spent

@@ -178,7 +178,7 @@ if taken > 0 then
     redis.call('HINCRBY', name, 'left:' .. task, taken)
     put_up(task, taken)
   end
-  tell('work')
+  publish_event('work')
 end
 for task = 0, #failed > 0 and tasks - 1 or -1 do
   local bytes = 0

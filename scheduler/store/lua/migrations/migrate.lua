@@ -68,5 +68,5 @@ for place = 1, #jobs, 2 do
     end
   end
 end
-tell('work')
+publish_event('work')
 return #jobs / 2

@@ -32,7 +32,7 @@ local function drop(job)
   local last = next_position(job) - 1
   redis.call('UNLINK', name .. ':results', name .. ':segments', name .. ':ids', name .. ':window', name .. ':files')
   redis.call('ZADD', name .. ':segments', last, 'output') -- tells readers that only the output has these results
-  redis.call('PEXPIREAT', name .. ':segments', expire + SURPLUS)
+  redis.call('PEXPIREAT', name .. ':segments', expire + EXPIRY_MARGIN)
   redis.call('HSET', name, 'output:dropped', last, 'archived', last, 'result_bytes', 0)
   redis.call('ZREM', key('endings'), table.concat({job, owner, bytes, request}, ':'))
   redis.call('ZADD', key('endings'), expire, table.concat({job, owner, 0, request}, ':'))

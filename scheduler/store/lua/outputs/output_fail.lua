@@ -23,12 +23,12 @@ if now - since >= tonumber(ARGV[4]) then
   if is_active(ARGV[1]) then
     end_early(ARGV[1], FAILED, ARGV[3])
   elseif tonumber(redis.call('HGET', name, 'state')) == SUCCEEDED then -- clients now see it as failed
-    tell('failed ' .. ARGV[1])
+    publish_event('failed ' .. ARGV[1])
   end
   end_output(ARGV[1])
   return 'GIVEN_UP'
 end
 redis.call('HDEL', name, 'output:token')
 schedule_output(ARGV[1], now + math.min(math.max((now - since) / 2, SHORTEST), LONGEST))
-tell('job ' .. ARGV[1])
+publish_event('job ' .. ARGV[1])
 return 'OK'

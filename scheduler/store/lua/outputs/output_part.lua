@@ -48,5 +48,5 @@ if ARGV[6] ~= '0' then
   end
 end
 release_attachments(ARGV[1], tonumber(ARGV[3]) or math.huge)
-tell('job ' .. ARGV[1])
+publish_event('job ' .. ARGV[1])
 return 1

@@ -20,5 +20,5 @@ end
 redis.call('HINCRBY', name, 'output:staged', 0 - ARGV[3])
 redis.call('HDEL', name, 'output:token', 'output:error', 'output:since')
 schedule_output(ARGV[1], now_ms())
-tell('job ' .. ARGV[1])
+publish_event('job ' .. ARGV[1])
 return 1

@@ -33,6 +33,6 @@ if expanding and items == '0' and not chosen then
       schedule_output(job, now_ms())
     end
   end
-  tell('job ' .. job)
+  publish_event('job ' .. job)
 end
 return redis.call('HGETALL', name)

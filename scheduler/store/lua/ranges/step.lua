@@ -130,7 +130,7 @@ local function wake(handover_name)
     redis.call('HDEL', items, 'awaits:' .. handover_name)
     if redis.call('ZREM', name .. ':postponed', '0:' .. waiting) == 1 then
       enqueue_alone(job, 0, waiting, 0)
-      tell('work')
+      publish_event('work')
     end
   end
 end

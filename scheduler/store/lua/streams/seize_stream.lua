@@ -13,5 +13,5 @@ if redis.call('HGET', name, 'uid') ~= uid then
 end
 redis.call('HSET', name, 'token', whole(now_us()), 'commits', 0)
 set_stream_lease(stream, now_ms() + milliseconds)
-tell('streams')
+publish_event('streams')
 return redis.call('HGETALL', name)

@@ -22,5 +22,5 @@ redis.call('HDEL', key('uploads', 'bytes'), old)
 redis.call('ZREM', key('uploads'), old)
 redis.call('ZADD', key('uploads'), now_ms() + ARGV[5], new)
 redis.call('SREM', key('uploads', 'broken'), old)
-redis.call('SET', key('upload', ARGV[1]), new, 'PX', ARGV[5] + SURPLUS)
+redis.call('SET', key('upload', ARGV[1]), new, 'PX', ARGV[5] + EXPIRY_MARGIN)
 return 1

@@ -26,6 +26,6 @@ expire_upload_keys(job, ttl)
 -- Keep the earlier files resumable, however long this one takes.
 local progress = redis.call('GET', key('job', job, 'progress'))
 if progress then
-  redis.call('PEXPIRE', key('upload', split(progress, ' ')[1]), ttl + SURPLUS)
+  redis.call('PEXPIRE', key('upload', split(progress, ' ')[1]), ttl + EXPIRY_MARGIN)
 end
 return {'OK'}

@@ -5,7 +5,7 @@
 -- ARGV[3]  digest; '' to remove the name, without further arguments
 -- ARGV[4]  serialized CustomWeights
 -- ARGV[5]  bytes
--- ARGV[6]  folder in the blob store, which must have been registered with `hold_weights.lua`
+-- ARGV[6]  folder in the blob store, which must have been registered with `schedule_weights_deletion.lua`
 -- ARGV[7]  maximum bytes of the tenant's weights
 -- ARGV[8]  maximum names of the tenant
 --

@@ -18,12 +18,12 @@ local function beat(worker, instance, status, timeout, is_host, is_routine)
   redis.call('HSET', name, 'status', status, 'beat', now, 'host', is_host == '1' and now .. ' ' .. LEVEL or '')
   if suspect then
     redis.call('HDEL', name, 'suspect')
-    tell('work')
+    publish_event('work')
   end
   redis.call('PEXPIRE', name, timeout)
   forgive(instance)
   if is_routine ~= '1' then
-    tell('worker ' .. worker)
+    publish_event('worker ' .. worker)
   end
   return drain and 1 or 0
 end

@@ -10,5 +10,5 @@ if redis.call('EXISTS', name) == 0 then
   return 0
 end
 redis.call('HSET', name, 'drain', 1)
-tell('worker ' .. ARGV[1])
+publish_event('worker ' .. ARGV[1])
 return 1

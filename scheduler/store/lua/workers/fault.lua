@@ -18,7 +18,7 @@ if last and now - last < tonumber(ARGV[2]) then
 end
 count = tonumber(count or 0) + 1
 redis.call('HSET', name, 'count', count, 'last', now)
-redis.call('PEXPIRE', name, MEMORY)
+redis.call('PEXPIRE', name, WORKER_RECORD_TTL)
 if count < PATIENCE then
   return 0
 end

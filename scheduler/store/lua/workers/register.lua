@@ -21,5 +21,5 @@ redis.call('HDEL', name, 'suspect')
 redis.call('PEXPIRE', name, ARGV[5])
 redis.call('SADD', key('workers'), ARGV[1])
 forgive(ARGV[2])
-tell('worker ' .. ARGV[1])
+publish_event('worker ' .. ARGV[1])
 return (before and before ~= ARGV[2]) and 0 or 1

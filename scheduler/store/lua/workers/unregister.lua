@@ -4,12 +4,12 @@
 -- ARGV[2]  instance id of its process; a different process that is registered under the same name stays registered
 
 run_when_full()
-redis.call('SET', key('departed', ARGV[2]), 1, 'PX', MEMORY)
+redis.call('SET', key('departed', ARGV[2]), 1, 'PX', WORKER_RECORD_TTL)
 local registered = redis.call('HGET', key('worker', ARGV[1]), 'instance')
 if registered and registered ~= ARGV[2] then
   return 0
 end
 redis.call('DEL', key('worker', ARGV[1]))
 redis.call('SREM', key('workers'), ARGV[1])
-tell('worker ' .. ARGV[1])
+publish_event('worker ' .. ARGV[1])
 return 1

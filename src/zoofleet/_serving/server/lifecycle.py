@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol
 
 from zoofleet.errors import InternalError
 
-__all__ = ["LIVENESS", "Parts", "Server", "in_order", "serve_until_signal", "together"]
+__all__ = ["LIVENESS", "BackgroundTasks", "Server", "in_order", "serve_until_signal", "together"]
 
 _log: Final = logging.getLogger(__name__)
 
@@ -25,15 +25,15 @@ _CANCEL_AGAIN: Final = 0.5
 """Seconds after which a background task that is still running is cancelled again."""
 
 
-class Parts:
+class BackgroundTasks:
     """A server's background tasks. A task that ends before the server stops counts as a failure."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def start(self, name: str, part: Coroutine[Any, Any, None]) -> None:
+    def start(self, name: str, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start a background task. `name` appears in error messages."""
-        self._tasks.add(asyncio.create_task(part, name=name))
+        self._tasks.add(asyncio.create_task(coroutine, name=name))
 
     async def watch(self) -> None:
         """Wait until any background task ends, and raise its error.
@@ -43,10 +43,10 @@ class Parts:
             InternalError: the task ended without an error.
         """
         done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
-        part = done.pop()
-        if not part.cancelled() and (error := part.exception()) is not None:
+        task = done.pop()
+        if not task.cancelled() and (error := task.exception()) is not None:
             raise error
-        raise InternalError(f"the {part.get_name()} stopped unexpectedly")
+        raise InternalError(f"the {task.get_name()} stopped unexpectedly")
 
     async def cancel(self) -> None:
         """Cancel all background tasks, and wait until they have ended."""

@@ -20,6 +20,6 @@ end
 redis.call('PEXPIRE', names, ARGV[2])
 redis.call('PEXPIRE', data, ARGV[2])
 if ARGV[3] == '1' then
-  tell('look ' .. ARGV[1])
+  publish_event('look ' .. ARGV[1])
 end
 return found

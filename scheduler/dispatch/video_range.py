@@ -23,7 +23,7 @@ from zoofleet._wire.parts import split
 from zoofleet._wire.status import to_status
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.dispatch.inbox import Inbox
-from zoofleet.scheduler.dispatch.leased_range import DECLINES, DeclinedError, LeasedRange, check_name, persist
+from zoofleet.scheduler.dispatch.leased_range import DECLINES, DeclinedError, LeasedRange, check_name, retry_redis
 from zoofleet.scheduler.dispatch.task_stream import StreamEnd
 from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
 from zoofleet.scheduler.queue.range_state import RANGE_SECONDS
@@ -41,7 +41,7 @@ _DECLINED_SECONDS: Final = 5.0
 """Seconds for which a worker is excluded from a job after it could not run one of the job's ranges."""
 
 
-class VideoRangeRun(LeasedRange):
+class LeasedVideoRange(LeasedRange):
     """Runs a leased range of a video job until it ends or must wait for another range's handover."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -56,11 +56,13 @@ class VideoRangeRun(LeasedRange):
         Raises:
             LeaseLostError: the lease is gone.
         """
-        job, self._cursor = await persist(lambda: self._queue.open_range(self._lease))
+        job, self._cursor = await retry_redis(lambda: self._queue.open_range(self._lease))
         try:
             await self._run(job)
         except DeclinedError as reason:
-            await self._give_up(job, UnavailableError(f"a range did not complete on {self._worker.name}: {reason}"))
+            await self._postpone_or_fail(
+                job, UnavailableError(f"a range did not complete on {self._worker.name}: {reason}")
+            )
         except grpc.aio.AioRpcError as error:
             self._queue.counts.ranges["requeued"] += 1
             end = StreamEnd.of(error)
@@ -71,7 +73,9 @@ class VideoRangeRun(LeasedRange):
 
     async def _run(self, job: JobRecord) -> None:
         if self._lease.attempts >= 2 * self._config.max_attempts:
-            await self._give_up(job, errors.InternalError(f"{self._lease.attempts} attempts at a range have failed"))
+            await self._postpone_or_fail(
+                job, errors.InternalError(f"{self._lease.attempts} attempts at a range have failed")
+            )
             return
         request = self._request(job)
         awaited = await self._add_handover(request)
@@ -130,7 +134,7 @@ class VideoRangeRun(LeasedRange):
     async def _add_handover(self, request: ranges_pb2.VideoWork) -> str:
         """Add the previous range's handover to a request and return "", or return the name of a missing handover."""
         names = self._range.video.after
-        found = await persist(lambda: self._queue.handovers(self._lease.job_id, names)) if names else {}
+        found = await retry_redis(lambda: self._queue.handovers(self._lease.job_id, names)) if names else {}
         if missing := [name for name in names if name not in found]:
             return missing[-1]
         request.handover = found[names[-1]] if names else self._range.video.start
@@ -142,13 +146,14 @@ class VideoRangeRun(LeasedRange):
         elif request.accepts_attachments:
             self._sent = request.stage
             await self._staged(job, lambda staging: staging.expect_flows(request.stage))
-        run: Any = self._channel.stream_stream(
+        method: Any = self._channel.stream_stream(
             "/zoofleet.v1.Ranges/RunVideoRange",
             request_serializer=ranges_pb2.RunVideoRangeRequest.SerializeToString,
             response_deserializer=deserializer(ranges_pb2.RunVideoRangeResponse),
         )
         parts = [ranges_pb2.RunVideoRangeRequest(part=part) for part in split("", request.SerializeToString())]
-        call, inbox = run(iter(parts), metadata=self._metadata()), Inbox(partial(self._write_files, job, request.stage))
+        call = method(iter(parts), metadata=self._metadata())
+        inbox = Inbox(partial(self._write_files, job, request.stage))
         self._chunk.sent = True
         try:
             step = await self._receive(call, held, inbox)
@@ -167,13 +172,13 @@ class VideoRangeRun(LeasedRange):
         """End the lease so that the range runs again later. Return False if it has no retries left."""
         index, delay = self._lease.items[0].index, retry_after(failed) or 0.0
         result = ReadyResult(index, True, b"", b"", delay, is_throttled(failed), server_wait(failed))
-        return not await persist(lambda: self._queue.retry(self._lease, [result]))
+        return not await retry_redis(lambda: self._queue.retry(self._lease, [result]))
 
     async def _decline(self, job: JobRecord, error: ZoofleetError) -> None:
         if not isinstance(error, errors.InvalidArgumentError):  # another worker may be able to run it
-            await persist(lambda: self._queue.exclude(job.job_id, self._worker.worker_id, _DECLINED_SECONDS))
+            await retry_redis(lambda: self._queue.exclude(job.job_id, self._worker.worker_id, _DECLINED_SECONDS))
             error = UnavailableError(f"{self._worker.name} cannot run the job's ranges: {error}")
-        await self._give_up(job, error)
+        await self._postpone_or_fail(job, error)
 
     async def _wait(self, job: JobRecord, name: str, cursor: str) -> None:
         await self._commit(job, Commit(self._cursor, ranges_pb2.RangeStep(cursor=cursor), awaited=name))

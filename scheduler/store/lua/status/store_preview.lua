@@ -6,7 +6,7 @@
 -- ARGV[4]  its description, as JSON
 -- ARGV[5]  the JPEG
 -- ARGV[6]  maximum images to keep
--- ARGV[7]  time to live of the images in milliseconds; look.lua extends it
+-- ARGV[7]  time to live of the images in milliseconds; list_previews.lua extends it
 --
 -- Returns 1, or 0 if the job was deleted.
 

@@ -207,6 +207,6 @@ for _, name in ipairs(page[2]) do
 end
 redis.call('HSET', state, 'process', process, 'cursor', page[1] == '0' and 'end' or page[1])
 if requeued > 0 then
-  tell('work')
+  publish_event('work')
 end
 return {page[1] == '0' and 0 or 1, requeued, dropped}

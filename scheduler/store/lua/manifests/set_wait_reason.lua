@@ -10,5 +10,5 @@ if redis.call('HEXISTS', name, 'expanding') == 0 then
   return 0
 end
 redis.call('HSET', name, 'hindrance', ARGV[2])
-tell('job ' .. ARGV[1])
+publish_event('job ' .. ARGV[1])
 return 1

@@ -29,7 +29,7 @@ from zoofleet._wire.levels import FILE_CHECKS, RANGES, level_of
 from zoofleet._wire.names import job_name
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.dispatch.admission import inflight_bytes
-from zoofleet.scheduler.dispatch.leased_range import DECLINES, DeclinedError, LeasedRange, persist
+from zoofleet.scheduler.dispatch.leased_range import DECLINES, DeclinedError, LeasedRange, retry_redis
 from zoofleet.scheduler.dispatch.task_stream import StreamEnd
 from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
 from zoofleet.scheduler.manifests.anchors import require_source
@@ -72,7 +72,7 @@ _QUEUED_BYTES_PER_WORKER: Final = 32 * 1024 * 1024
 _POSTPONE_SECONDS: Final = 0.5
 
 
-class RangeRun(LeasedRange):
+class LeasedImageRange(LeasedRange):
     """Runs a leased range of images until its lease ends.
 
     Args:
@@ -94,7 +94,7 @@ class RangeRun(LeasedRange):
         Raises:
             LeaseLostError: the lease is gone.
         """
-        job, self._cursor = await persist(lambda: self._queue.open_range(self._lease))
+        job, self._cursor = await retry_redis(lambda: self._queue.open_range(self._lease))
         self._found = None if self._cursor or self._range.items else 0
         if self._suits_worker(job):
             try:
@@ -168,7 +168,7 @@ class RangeRun(LeasedRange):
         except grpc.aio.AioRpcError as error:
             end = StreamEnd.of(error)
             if isinstance(end.error, errors.AbortedError):  # the worker is excluded, so another one gets the range
-                await persist(lambda: self._queue.release(self._lease, Cause.INNOCENT))
+                await retry_redis(lambda: self._queue.release(self._lease, Cause.INNOCENT))
                 return None
             if isinstance(end.error, DECLINES) or error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 raise DeclinedError(end.error) from None
@@ -176,7 +176,7 @@ class RangeRun(LeasedRange):
         finally:
             call.cancel()
         if self._cursor:
-            await persist(lambda: self._queue.release(self._lease, Cause.INNOCENT))
+            await retry_redis(lambda: self._queue.release(self._lease, Cause.INNOCENT))
         return None
 
     async def _commit(self, job: JobRecord, commit: Commit) -> Committed:
@@ -221,7 +221,7 @@ class RangeRun(LeasedRange):
         try:
             await self._queue_items(job, reader, read)
         except _ReadError as failure:
-            await self._give_up(job, failure.error)
+            await self._postpone_or_fail(job, failure.error)
         finally:
             reader.close()
             account.close()

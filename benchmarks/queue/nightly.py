@@ -44,7 +44,7 @@ from zoofleet import (
 )
 from zoofleet._client.video_segments import video_tasks
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.data_files import key_of
 from zoofleet._outputs.delta.log import CHECKPOINT, JOB, KEY, MANIFEST, Snapshot
 from zoofleet._storage.storage import Storage
@@ -129,7 +129,7 @@ class _History:
     def store(self, site: Path, cameras: Sequence[str], days: range) -> None:
         """Write a site's table."""
         uri, spec = (site / "table").as_uri(), jobs_pb2.Job(tasks=video_tasks([_TASK]))
-        table = Table(Folder(Storage([uri]), uri), Layout.of_job(spec))
+        table = Table(Folder(Storage([uri]), uri), RecordSpec.of_job(spec))
         table.ensure()
         previous = dict.fromkeys(cameras, "")
 

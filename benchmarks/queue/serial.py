@@ -22,7 +22,7 @@ from benchmarks.harness.machine import Machine
 from pyarrow import parquet
 
 from zoofleet import Classify
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.data_files import key_of, table_schema
 from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST
 from zoofleet._storage.storage import Storage
@@ -135,7 +135,10 @@ class Steps:
 
 def _results(job: JobRecord, uris: list[str], *, has_versions: bool) -> Any:
     """Return the columns that the serial work reads. The others are null."""
-    schema, checksums = table_schema(Layout.of_job(job.spec)), np.random.default_rng(0).integers(2**32, size=len(uris))
+    schema, checksums = (
+        table_schema(RecordSpec.of_job(job.spec)),
+        np.random.default_rng(0).integers(2**32, size=len(uris)),
+    )
     same = {"model": _TASK.model, "task_digest": task_digest(_TASK), JOB: job_name(job.job_id)}
     same[MANIFEST] = job.spec.manifest_uri
     columns = {each.name: pa.repeat(pa.scalar(same.get(each.name), each.type), len(uris)) for each in schema}

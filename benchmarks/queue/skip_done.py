@@ -26,7 +26,7 @@ from benchmarks.queue.folder import peak_mib
 
 from zoofleet import Classify, Client
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.data_files import table_batches
 from zoofleet._outputs.parquet import Parquet
 from zoofleet._storage.storage import Storage
@@ -65,17 +65,17 @@ def write_output(folder: Path, records: Iterator[dict[str, Any]], output_format:
             file.writelines(json.dumps(record, separators=(",", ":")) + "\n" for record in records)
         return
     if output_format == "delta":
-        table = Table(Folder(Storage([folder.as_uri()]), folder.as_uri()), Layout())
+        table = Table(Folder(Storage([folder.as_uri()]), folder.as_uri()), RecordSpec())
         table.ensure()
         files = []
         while part := [each | {"item": each["source"]} for each in islice(records, _PART_RESULTS)]:
-            files.append(table.write_file(table_batches(iter(part), Layout(), "jobs/0", ""), "part"))
+            files.append(table.write_file(table_batches(iter(part), RecordSpec(), "jobs/0", ""), "part"))
         table.commit("earlier", lambda _, change: change.added.extend(files))
         return
     parts = []
     while part := list(islice(records, _PART_RESULTS)):
         parts.append({"name": f"part-{len(parts):05}.parquet", "result_count": len(part)})
-        (folder / str(parts[-1]["name"])).write_bytes(*Parquet().encode(part, Layout()).values())
+        (folder / str(parts[-1]["name"])).write_bytes(*Parquet().encode(part, RecordSpec()).values())
     (folder / "manifest.json").write_text(json.dumps({"parts": parts}))
 
 

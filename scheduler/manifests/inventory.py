@@ -17,7 +17,7 @@ from zoofleet._storage.uris import redacted
 from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, InvalidUriError, ItemTooLargeError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.manifests.range_sources import UriRun
+from zoofleet.scheduler.manifests.range_sources import UriBatch
 from zoofleet.scheduler.manifests.reader import ManifestReader
 from zoofleet.scheduler.manifests.selection import without_skip_done
 from zoofleet.scheduler.manifests.web_shards import job_storage
@@ -34,14 +34,14 @@ class Collector(Protocol):
     def add_file(self, uri: str, name: str) -> None:
         """Add a file of a folder, given its URI and the name of its source."""
 
-    def add_run(self, ids: Sequence[str], names: Sequence[str], versions: Sequence[str]) -> None:
+    def add_batch(self, ids: Sequence[str], names: Sequence[str], versions: Sequence[str]) -> None:
         """Add consecutive rows of a list, given their ids and the names and versions of their sources."""
 
 
 class _CollectingReader(ManifestReader):
     """Passes the files of folders and the plain rows of lists to a `Collector`, and reads other items as usual."""
 
-    _in_runs = True
+    _in_batches = True
 
     def __init__(self, storage: Storage, job: JobRecord, config: SchedulerConfig, collector: Collector) -> None:
         super().__init__(storage, job, config, Turns())
@@ -55,10 +55,10 @@ class _CollectingReader(ManifestReader):
         return True
 
     def _stage(self, entry: ManifestItem) -> StagedItem:
-        if (run := entry.run) is None:
+        if (batch := entry.batch) is None:
             return super()._stage(entry)
-        self._collector.add_run(run.ids, *self._identities.of_all(run.uris, run.ids))
-        return UriRun.at(entry, run.ids, run.uris)
+        self._collector.add_batch(batch.ids, *self._identities.of_all(batch.uris, batch.ids))
+        return UriBatch.at(entry, batch.ids, batch.uris)
 
 
 async def named_items(
@@ -87,7 +87,7 @@ async def named_items(
         while not reader.is_complete:
             await reader.read(_PAGE_ITEMS)
             for item in reader.page:
-                if isinstance(item, UriRun):
+                if isinstance(item, UriBatch):
                     continue
                 error = from_status(status_pb2.Status.FromString(item.status)) if item.status else None
                 if error is not None and not isinstance(error, ItemTooLargeError):

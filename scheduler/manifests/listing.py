@@ -68,7 +68,7 @@ class Listing:
         job: the job's spec.
         max_item_bytes: the size above which a member of a shard is not read.
         choices: the job's reading options and the findings so far; None to derive them from `job`.
-        in_runs: as in `read_manifest`.
+        in_batches: as in `read_manifest`.
         ahead: the result of `list_ahead` for the same job, to share its cached listing.
 
     Attributes:
@@ -84,11 +84,11 @@ class Listing:
         max_item_bytes: int = DEFAULT_MAX_ITEM_BYTES,
         choices: Choices | None = None,
         *,
-        in_runs: bool = False,
+        in_batches: bool = False,
         ahead: ListedAhead | None = None,
     ) -> None:
         self._storage = storage
-        self._in_runs = in_runs
+        self._in_batches = in_batches
         self._uri = job.manifest_uri
         self._max_item_bytes = max_item_bytes
         self._choices = choices or Choices(job)
@@ -277,7 +277,7 @@ class Listing:
         is_part = is_list if self._names_lists else lambda uri: is_shard(uri) or _is_part(uri)
         self._find_types(self._parts(Counter(), is_part))
         parts = self._parts(counts, is_part)
-        for entry in read_parts(self._storage, parts, self._root, start, self._choices, in_runs=self._in_runs):
+        for entry in read_parts(self._storage, parts, self._root, start, self._choices, in_batches=self._in_batches):
             entry.skipped, entry.cursor = _NOTHING, _LISTS_CURSOR
             yield entry
         self.total = SkipCounts(dict(counts))

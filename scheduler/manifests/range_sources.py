@@ -31,15 +31,15 @@ from zoofleet.v1 import ranges_pb2, vision_pb2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class UriRun(StagedItem):
+class UriBatch(StagedItem):
     """Consecutive items that are plain URIs, as one entry. The inherited fields describe the last item."""
 
     ids: Sequence[str]
     uris: Sequence[str]
 
     @classmethod
-    def at(cls, place: ManifestItem | StagedItem, ids: Sequence[str], uris: Sequence[str]) -> UriRun:
-        """Create a run with the skip counts and the cursor of `place`."""
+    def at(cls, place: ManifestItem | StagedItem, ids: Sequence[str], uris: Sequence[str]) -> UriBatch:
+        """Create a batch with the skip counts and the cursor of `place`."""
         (data,) = _serialized(uris[-1:])
         return cls(ids[-1], data, b"", place.skipped, place.cursor, ids=ids, uris=uris)
 
@@ -70,21 +70,23 @@ def _item_prefix(size: int) -> bytes:
 class ListReader(ManifestReader):
     """Reads a list or a folder. Unless finished items must be skipped, it defers finding a plain URI's source."""
 
-    _in_runs = True
+    _in_batches = True
 
     def head(self, count: int) -> list[StagedItem]:
-        """Return the page's entries that hold its first `count` items. A run that extends past them is split."""
+        """Return the page's entries that hold its first `count` items. A batch that extends past them is split."""
         for place, entry in enumerate(self.page):
-            if isinstance(entry, UriRun) and entry.count > count:
+            if isinstance(entry, UriBatch) and entry.count > count:
                 halves = slice(count), slice(count, None)
-                self.page[place : place + 1] = [UriRun.at(entry, entry.ids[each], entry.uris[each]) for each in halves]
+                self.page[place : place + 1] = [
+                    UriBatch.at(entry, entry.ids[each], entry.uris[each]) for each in halves
+                ]
             if (count := count - entry.count) <= 0:
                 return self.page[: place + 1]
         return self.page[:]
 
     def _select(self, entries: Iterator[ManifestItem], skipped: SkipCounts) -> Iterator[ManifestItem]:
         if self._selection.done or done_count(skipped.by_reason):
-            yield from self._selection.select(self._selection.without_runs(self._typed(entries)), skipped)
+            yield from self._selection.select(self._selection.without_batches(self._typed(entries)), skipped)
             return
         for entry in entries:
             row = entry.content
@@ -95,8 +97,8 @@ class ListReader(ManifestReader):
             yield entry
 
     def _stage(self, entry: ManifestItem) -> StagedItem:
-        if entry.run is not None:
-            return UriRun.at(entry, entry.run.ids, entry.run.uris)
+        if entry.batch is not None:
+            return UriBatch.at(entry, entry.batch.ids, entry.batch.uris)
         if type(entry.content) is not Row:
             return super()._stage(entry)
         (data,) = _serialized(entry.uris)
@@ -110,9 +112,9 @@ def list_ranges(storage: Storage, items: Sequence[StagedItem], size: int) -> lis
     data: list[bytes] = []
     statuses: list[bytes] = []
     for item in items:
-        ids += item.ids if isinstance(item, UriRun) else [item.item_id]
-        uris += item.uris if isinstance(item, UriRun) else [item.unresolved_uri]
-        data += _serialized(item.uris) if isinstance(item, UriRun) else [item.data]
+        ids += item.ids if isinstance(item, UriBatch) else [item.item_id]
+        uris += item.uris if isinstance(item, UriBatch) else [item.unresolved_uri]
+        data += _serialized(item.uris) if isinstance(item, UriBatch) else [item.data]
         statuses += [item.status] * item.count
     selection = Selection(storage)
     # Record the version of each local file. A worker may have a different copy, and compares it with this version.

@@ -125,8 +125,8 @@ class ManifestReader(PagedReader[StagedItem]):
         turns: limits concurrent reads.
     """
 
-    _in_runs: ClassVar[bool] = False
-    """Whether one entry may stand for several consecutive rows of a list. `_select` must then handle such runs."""
+    _in_batches: ClassVar[bool] = False
+    """Whether one entry may stand for several consecutive rows of a list. `_select` must then handle such batches."""
 
     def __init__(self, storage: Storage, job: JobRecord, config: SchedulerConfig, turns: Turns) -> None:
         super().__init__(job, config, turns)
@@ -136,7 +136,7 @@ class ManifestReader(PagedReader[StagedItem]):
         has_parts = is_tar(job.spec.manifest_uri) or is_brace_pattern(job.spec.manifest_uri)
         is_filtered |= bool(job.cursor) or (has_parts and not job.items)
         self._new_listing = functools.partial(
-            Listing, storage, job.spec, config.max_item_bytes, self.choices, in_runs=self._in_runs
+            Listing, storage, job.spec, config.max_item_bytes, self.choices, in_batches=self._in_batches
         )
         self.listing = self._new_listing() if is_filtered else None
         self._selection = Selection(storage, functools.partial(done_items, job.spec, config))
@@ -192,7 +192,7 @@ class ManifestReader(PagedReader[StagedItem]):
         else:
             try:
                 yield from read_manifest(
-                    self._storage, self._manifest_uri, start, choices=self.choices, in_runs=self._in_runs
+                    self._storage, self._manifest_uri, start, choices=self.choices, in_batches=self._in_batches
                 )
             except (EmbeddedImagesError, ShardListError) as error:
                 if self.first:  # an older scheduler has begun to read this file as a list of URIs

@@ -19,7 +19,7 @@ from typing import Any, Final
 from zoofleet._inputs.reading.budget import JSON_COPIES, SETTING, current_budget
 from zoofleet._inputs.reading.guard import WITHIN_BUDGET
 from zoofleet._inputs.reading.parquet_file import UnreadableError
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.image_ids import ImageIds
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._tracking.frames_in_order import FramesInOrder
@@ -115,7 +115,7 @@ def amend_folder(folder: Folder, job: JobRecord, index: int, part: Slice, frames
         lambda file: folder.write(file.name, file.data),
         frames,
         last=part.last,
-        layout=replace(Layout.of_job(job.spec), image_ids=_KnownIds(folder, parts)),
+        record_spec=replace(RecordSpec.of_job(job.spec), image_ids=_KnownIds(folder, parts)),
     )
     for file in reversed(made.files):
         folder.write(file.name, file.data)

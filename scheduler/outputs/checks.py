@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.log import require_deltalake
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._outputs.updates.identity import model_name_of
@@ -113,7 +113,7 @@ def _check_table(folder: Folder, spec: jobs_pb2.Job, *, rows: bool) -> None:
 
     try:
         folder.probe()
-        Table(folder, Layout.of_job(spec)).check(rows=rows)
+        Table(folder, RecordSpec.of_job(spec)).check(rows=rows)
     except (AlreadyExistsError, FailedPreconditionError, InvalidArgumentError) as error:
         raise type(error)(f"cannot write a table to {spec.output.uri[:200]!r}: {error}") from None
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.image_ids import ENTRY_KEY, ImageIds
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._tracking.frames_in_order import FramesInOrder
@@ -82,7 +82,7 @@ class FolderSink(Sink):
             lambda file: folder.write(file.name, file.data),
             frames,
             last=part.last,
-            layout=replace(Layout.of_job(job.spec), image_ids=image_ids),
+            record_spec=replace(RecordSpec.of_job(job.spec), image_ids=image_ids),
             folder=job.spec.output.uri,
             level=job.spec.feature_level,
         )

@@ -73,9 +73,9 @@ class Inventory:
 
     def add(self, item_id: str, source: vision_pb2.Source) -> None:
         """Add an item, or a video by its name."""
-        self.add_run([item_id], [source.name or item_id], [source.version])
+        self.add_batch([item_id], [source.name or item_id], [source.version])
 
-    def add_run(self, ids: Sequence[str], names: Sequence[str], versions: Sequence[str]) -> None:
+    def add_batch(self, ids: Sequence[str], names: Sequence[str], versions: Sequence[str]) -> None:
         """Add items by their ids, and the names and versions of their sources."""
         texts = {*names, *item_keys(ids, names, [False] * len(ids)), *item_keys(ids, names, [True] * len(ids))}
         for item_id, name, version in zip(ids, names, versions, strict=True) if "file:" in "".join(names) else ():
@@ -92,7 +92,7 @@ class Inventory:
         if uri == name and self._recording is None:
             self._extend(hashed(name), 1)
         else:
-            self.add_run([uri], [name], [""])
+            self.add_batch([uri], [name], [""])
 
     def to_set(self) -> HashSet:
         """Return the hashes as a set."""

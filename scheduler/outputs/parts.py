@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.parts import File as File
 from zoofleet._outputs.parts import Row, in_parallel, read_stored, with_files
 from zoofleet._outputs.registry import FORMATS
@@ -52,7 +52,7 @@ def encode_part(
     frames: FramesInOrder | None = None,
     *,
     last: bool = False,
-    layout: Layout | None = None,
+    record_spec: RecordSpec | None = None,
     folder: str = "file:",
     level: int = LEVEL,
 ) -> Part:
@@ -67,7 +67,7 @@ def encode_part(
         frames: for a video job, the frame ordering and tracker state after all earlier results. The part then has one
             result per frame and model.
         last: whether no results follow these.
-        layout: the job's layout, which determines the columns.
+        record_spec: determines the job's columns.
         folder: the URI of the folder that `write` writes to.
         level: the job's feature level. A scheduler of that level must be able to write the same bytes.
     """
@@ -84,7 +84,7 @@ def encode_part(
 
     with in_parallel(write, folder) as write_later:
         records = with_files(counted(), lambda place: f"{first + place:08d}", write_later)
-        files = encoder.encode(records, layout or Layout(of_frames=frames is not None), number)
+        files = encoder.encode(records, record_spec or RecordSpec(of_frames=frames is not None), number)
     return Part(tuple(File(*file) for file in files.items()), count, errors)
 
 

@@ -11,7 +11,7 @@ from itertools import count
 from typing import TYPE_CHECKING, TypeVar
 
 from zoofleet._media.discovery import FileKind
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.log import DataFile, require_deltalake
 from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._outputs.updates.footage import is_recording
@@ -94,14 +94,14 @@ class TableSink(Sink):
             return
         from zoofleet.scheduler.outputs.delta.columns import Refill
 
-        table, layout, numbers = self._table(), Layout.of_job(job.spec), count()
-        values = Refill(layout)
+        table, record_spec, numbers = self._table(), RecordSpec.of_job(job.spec), count()
+        values = Refill(record_spec)
         try:
             async with aclosing(named_items(job, self._config, skips_errors=True)) as items:
                 async for item_id, source in items:
                     if not values.add(item_id, source):
                         await self._in_thread(partial(table.refill, next(numbers), values))
-                        values = Refill(layout)
+                        values = Refill(record_spec)
         except NotFoundError as error:  # the manifest is gone
             raise SinkError(DataLossError(f"the pass-through values cannot be read: {error}")) from error
         except ZoofleetError as error:

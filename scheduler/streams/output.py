@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from itertools import chain
 from typing import Any, Final
 
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.parts import BREATH, in_parallel
 from zoofleet._outputs.records import attachment_of, stream_rows
 from zoofleet._outputs.registry import FORMATS
@@ -169,7 +169,7 @@ class StreamOutputs:
             lost = stream_rows(StreamRecord(stream.name, begin, expired_count=expired)) if expired else []
             rows = chain(lost, _rows(stream, entries, write_later))
             encoder = FORMATS[output.format]
-            (data,) = encoder.encode(rows, Layout(stream.settings.tasks, of_camera=True)).values()
+            (data,) = encoder.encode(rows, RecordSpec(stream.settings.tasks, of_camera=True)).values()
         folder.write(f"{name}.{encoder.suffix}", data)
 
 

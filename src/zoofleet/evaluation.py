@@ -14,9 +14,9 @@ from zoofleet._evaluate.boxes import AnnotationFormat
 from zoofleet._evaluate.datasets import Dataset, open_dataset
 from zoofleet._evaluate.details import Mistake
 from zoofleet._evaluate.evaluation import Evaluation, Failure
+from zoofleet._evaluate.evaluator import Progress, evaluate
 from zoofleet._evaluate.matching import ClassOrder
 from zoofleet._evaluate.plots import save_plots
-from zoofleet._evaluate.runs import Progress, evaluate
 
 __all__ = [
     "AnnotationFormat",

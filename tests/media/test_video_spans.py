@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from tests.support import footage
 
-from zoofleet._media.video.cutting import cut, read_index, read_packets, runs_of
+from zoofleet._media.video.cutting import cut, read_index, read_packets, segment_bounds
 from zoofleet._media.video.repeats import count_repeated, read_edge
 
 LOSSY = {"qp": "28", "preset": "veryfast"}
@@ -18,7 +18,9 @@ def test_a_span_has_the_packets_of_a_whole_read(tmp_path, suffix, is_truncated):
     data = footage.write(tmp_path / f"a.{suffix}", range(400), **LOSSY).read_bytes()
     file = io.BytesIO(data[:-1000] if is_truncated and suffix != "mp4" else data)
     index = read_index(file)
-    runs = runs_of(index, range(len(index)), lambda start: (start + 30, start + 30), lambda start: max(start - 1, 0))
+    runs = segment_bounds(
+        index, range(len(index)), lambda start: (start + 30, start + 30), lambda start: max(start - 1, 0)
+    )
     expected = list(cut(file, index, runs))
     for first in range(len(expected)):
         some, read = expected[first : first + 2], []

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 from deltalake import CommitProperties, DeltaTable, Transaction, write_deltalake
 from pyarrow import parquet
-from tests.outputs.test_read_counts import LAYOUT, TASKS, footage, store
+from tests.outputs.test_read_counts import RECORD_SPEC, TASKS, footage, store
 from tests.support.forked import PYTHON
 
 from zoofleet import read_counts
@@ -63,7 +63,7 @@ def rows(start, end, model="a", events=EVERY_FIVE, *, camera="door", line="mid",
 
 def append(folder, job, *parts):
     """Commit the rows of a job, whose number is also its time. `time` and `camera` come first, to get statistics."""
-    schema = table_schema(LAYOUT)
+    schema = table_schema(RECORD_SPEC)
     table = pa.Table.from_pylist([row | {"_job": f"jobs/{job}"} for part in parts for row in part], schema)
     table = table.select(list(dict.fromkeys(("time", "camera", *schema.names))))
     properties = CommitProperties(app_transactions=[Transaction(f"zoofleet/jobs/{job}/end", 0, job)])

@@ -17,7 +17,7 @@ from tests.support.client.outcomes import OUTCOMES, detections, message
 
 from zoofleet import read_output
 from zoofleet._outputs import json_blocks, parquet_copy
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.json_lines import JsonLines, entries_of, json_line, result_line
 from zoofleet._outputs.parquet import schema_of
 from zoofleet._outputs.records import array_record, record_of
@@ -133,7 +133,7 @@ def test_lines_differ_only_in_the_spelling_of_numbers(seed):
 
 
 def test_parts_keep_the_bytes_of_earlier_releases():
-    assert JsonLines().encode([{"scores": [1e-5, 1e-7]}], Layout()) == {
+    assert JsonLines().encode([{"scores": [1e-5, 1e-7]}], RecordSpec()) == {
         "part-00000.jsonl": b'{"scores":[1e-05,1e-07]}\n'
     }
 
@@ -200,7 +200,7 @@ def test_a_damaged_line_is_named(line, block_bytes, tmp_path, monkeypatch):
 
 def test_an_empty_file_has_an_empty_copy(tmp_path):
     (tmp_path / "results.jsonl").touch()
-    assert copy_of(tmp_path / "results.jsonl") == schema_of(Layout()).empty_table()
+    assert copy_of(tmp_path / "results.jsonl") == schema_of(RecordSpec()).empty_table()
 
 
 def test_embeddings_are_copied_by_arrow_in_bounded_memory(tmp_path, monkeypatch):

@@ -17,7 +17,7 @@ from rich.console import Console
 from tests.support.forked import PYTHON
 
 from zoofleet import FrameResults, Result, read_counts
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.data_files import table_batches
 from zoofleet._outputs.json_lines import JsonLines
 from zoofleet._outputs.parquet import Parquet
@@ -32,7 +32,7 @@ from zoofleet.v1 import vision_pb2
 START = datetime(2026, 10, 25, 0, 58, tzinfo=UTC)  # two minutes before Berlin's clocks go back
 OPTIONS = {"lines": [{"name": "mid"}], "zones": [{"name": "left"}], "recording": {"joined": True, "layout": "{camera}"}}
 TASKS = [vision_pb2.Task(model=model, detect={}, video=OPTIONS) for model in "ab"]
-LAYOUT = Layout(TASKS, of_frames=True)
+RECORD_SPEC = RecordSpec(TASKS, of_frames=True)
 
 
 def footage(camera="", model="a", *, start=START, faults=0.0, joined=True, step=1, events=0.3):
@@ -86,13 +86,13 @@ def store(folder, frames, form="delta", manifest="", without=()):
         parts = []
         for number in range(3):
             for name, data in (
-                (JsonLines() if form == "jsonl" else Parquet()).encode(rows[number::3], LAYOUT, number).items()
+                (JsonLines() if form == "jsonl" else Parquet()).encode(rows[number::3], RECORD_SPEC, number).items()
             ):
                 (folder / name).write_bytes(data)
                 parts.append({"name": name, "result_count": len(rows[number::3])})
         (folder / "manifest.json").write_text(json.dumps({"parts": parts}))
     else:
-        table = pa.Table.from_batches(table_batches(rows, LAYOUT, "job", manifest)).drop_columns(list(without))
+        table = pa.Table.from_batches(table_batches(rows, RECORD_SPEC, "job", manifest)).drop_columns(list(without))
         if form == "file":
             parquet.write_table(table, folder / "all.parquet")
             return folder / "all.parquet"

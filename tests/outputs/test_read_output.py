@@ -10,7 +10,7 @@ from pyarrow import parquet
 from tests.support.s3 import s3
 
 from zoofleet import Detect, Result, errors, read_output
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.records import record_of
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._runs.destination import Destination
@@ -87,16 +87,18 @@ def with_values(place, *, arrays=False):
 @pytest.mark.parametrize("of_frames", [False, True])
 @pytest.mark.parametrize("form", FORMATS.values(), ids=lambda form: form.suffix)
 def test_pass_through_values_are_the_same_in_every_format(tmp_path, form, of_frames):
-    layout, parts = Layout(columns=[Column(kind, kind) for kind in VALUES], of_frames=of_frames), []
+    record_spec, parts = RecordSpec(columns=[Column(kind, kind) for kind in VALUES], of_frames=of_frames), []
     for place in range(3):
         frame = {"video": str(place), "frame": 0, "pts": 0.0} if of_frames else {}
-        for name, data in form.encode([with_values(place, arrays=form.is_columnar) | frame], layout, place).items():
+        for name, data in form.encode(
+            [with_values(place, arrays=form.is_columnar) | frame], record_spec, place
+        ).items():
             (tmp_path / name).write_bytes(data)
         parts.append({"name": form.part_names(place)[0], "result_count": 1})
     (tmp_path / "manifest.json").write_text(json.dumps({"parts": parts}))
     table = read_output(tmp_path)
     assert "_types" not in table.column_names
-    assert table.select(list(VALUES)).schema.types == [column.arrow_type() for column in layout.columns]
+    assert table.select(list(VALUES)).schema.types == [column.arrow_type() for column in record_spec.columns]
     assert repr(table.select(["float", "float_list"]).to_pydict()) == repr({k: VALUES[k] for k in VALUES if "fl" in k})
     for name in VALUES.keys() - {"float"}:
         assert read_output(tmp_path, columns=[name])[name].to_pylist() == VALUES[name]
@@ -131,7 +133,7 @@ def test_the_files_of_cameras_in_both_formats(s3):
     outage = {"cause": "source", "start": TIME, "end": None, "error": "down"}
     rows = [{"stream": "gate", "time": TIME, "frame": 0, **RESULT}, {"stream": "gate", "time": TIME, "outage": outage}]
     for number in (jobs_pb2.Output.FORMAT_JSONL, jobs_pb2.Output.FORMAT_PARQUET):
-        (data,) = FORMATS[number].encode(rows, Layout(of_camera=True)).values()
+        (data,) = FORMATS[number].encode(rows, RecordSpec(of_camera=True)).values()
         s3.write(f"s3://bucket/in/cameras/gate/2027-01-01/000000-ab12-{number:012d}.{FORMATS[number].suffix}", data)
     for folder in ("", "/gate", "/gate/2027-01-01"):
         found = read_output(f"s3://bucket/in/cameras{folder}", columns=["time", "outage"]).to_pylist()

@@ -8,7 +8,7 @@ import numpy as np
 from pyarrow import parquet
 
 from zoofleet import Detections, Result
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.coco import Coco
 from zoofleet._outputs.json_lines import JsonLines
 from zoofleet._outputs.parquet import Parquet, schema_of
@@ -18,7 +18,7 @@ from zoofleet._values.result_fields import RESERVED_KEYS
 from zoofleet.errors import CancelledError
 
 TIME = datetime(2026, 1, 2, tzinfo=UTC)
-LAYOUT = Layout(columns=[Column("labels", "string"), Column("taken", "timestamp"), Column("meta", "json")])
+RECORD_SPEC = RecordSpec(columns=[Column("labels", "string"), Column("taken", "timestamp"), Column("meta", "json")])
 FOUND = Detections(
     boxes=np.zeros((1, 4), np.float32),
     labels=np.array([7]),
@@ -33,7 +33,7 @@ RESULTS = [
 
 
 def files(encoder):
-    return list(encoder.encode((record_of(each, arrays=encoder.is_columnar) for each in RESULTS), LAYOUT).values())
+    return list(encoder.encode((record_of(each, arrays=encoder.is_columnar) for each in RESULTS), RECORD_SPEC).values())
 
 
 def test_every_format_has_the_columns_next_to_its_own():
@@ -46,6 +46,6 @@ def test_every_format_has_the_columns_next_to_its_own():
 
 
 def test_no_column_takes_another_ones_name():
-    assert set(schema_of(Layout()).names) <= RESERVED_KEYS
+    assert set(schema_of(RecordSpec()).names) <= RESERVED_KEYS
     names = ("Model", "input_model", "label", "LABEL")
     assert column_keys(names) == ("input_input_Model", "input_model", "label", "input_LABEL")

@@ -16,7 +16,7 @@ from tests.support.sample_results import MASKS, SAMPLES, result_of
 
 from zoofleet import Detect, FrameResults, Segmentation, read_output
 from zoofleet._outputs import coco
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.csv_copy import read_records
 from zoofleet._outputs.data_frames import data_frame
 from zoofleet._outputs.delta.data_files import table_batches
@@ -98,9 +98,9 @@ def expected(sample):
     return item | {"model": SAMPLES[sample][0].model} | SOURCE | EXPECTED[sample]
 
 
-def layout_of(sample):
+def record_spec_of(sample):
     task = SAMPLES[sample][0]
-    return Layout([task], of_frames=task.HasField("video"))
+    return RecordSpec([task], of_frames=task.HasField("video"))
 
 
 def message_of(result):
@@ -125,7 +125,7 @@ def records_of(sample, *, arrays):
 def write_parts(sample, form):
     encoder = FORMATS[jobs_pb2.Output.Format.Value(f"FORMAT_{form.name}")]
     records = records_of(sample, arrays=encoder.is_columnar)
-    files = [File(*each) for each in encoder.encode(records, layout_of(sample)).items()]
+    files = [File(*each) for each in encoder.encode(records, record_spec_of(sample)).items()]
     Path("out").mkdir()
     for file in files:
         Path("out", file.name).write_bytes(file.data)
@@ -136,7 +136,7 @@ def write_parts(sample, form):
 
 
 def write_table(sample, _):
-    batches = table_batches(records_of(sample, arrays=True), layout_of(sample), "jobs/a", "")
+    batches = table_batches(records_of(sample, arrays=True), record_spec_of(sample), "jobs/a", "")
     deltalake.write_deltalake("out", pa.Table.from_batches(list(batches)))
     return "out"
 
@@ -294,12 +294,12 @@ def test_a_task_declares_the_fields_of_its_results(sample):
 def test_parts_have_the_bytes_of_release_0_7(sample, digests):
     encoders = (FORMATS[jobs_pb2.Output.FORMAT_JSONL], FORMATS[jobs_pb2.Output.FORMAT_COCO])
     for encoder, digest in zip(encoders, digests, strict=False):
-        part, *_ = encoder.encode(records_of(sample, arrays=False), layout_of(sample)).values()
+        part, *_ = encoder.encode(records_of(sample, arrays=False), record_spec_of(sample)).values()
         assert hashlib.sha256(part).hexdigest()[:16] == digest
 
 
 def test_the_shared_columns_are_those_of_release_0_7():
-    assert hashlib.sha256(schema_of(Layout(of_camera=True)).serialize()).hexdigest()[:16] == "4e2dcac7a9313d04"
+    assert hashlib.sha256(schema_of(RecordSpec(of_camera=True)).serialize()).hexdigest()[:16] == "4e2dcac7a9313d04"
 
 
 @pytest.mark.parametrize("level", [NAMED_LABELS - 1, NAMED_LABELS])

@@ -5,8 +5,8 @@ import base64
 import pytest
 from tests.support.login_site import login_site
 
+from zoofleet._inputs.formats.batches import Fields, rows_of, to_batches
 from zoofleet._inputs.formats.rows import to_row
-from zoofleet._inputs.formats.runs import Fields, rows_of, to_runs
 from zoofleet._storage import uri_headers
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import redacted
@@ -89,7 +89,7 @@ def test_no_form_of_a_password_reaches_an_id_or_an_error(rest):
     with pytest.raises(ZoofleetError) as raised:
         Storage([]).read(uri, 4)
     assert "hunter2" not in str(raised.value) + str(to_row(1, [uri] * 3, "").error)
-    (batched,) = rows_of(to_runs(iter([(1, Fields({"uri": [uri]}))]), ""))
+    (batched,) = rows_of(to_batches(iter([(1, Fields({"uri": [uri]}))]), ""))
     assert batched.item_id == to_row(1, uri, "").item_id == uri_name(uri) == "https://example.org/a.jpg"
     assert batched.uris == [uri]
 

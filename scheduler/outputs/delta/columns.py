@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import compute as pc
 
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.log import CHECKPOINT, JOB, KEY, DataFile, Snapshot
 from zoofleet._outputs.guard import Charge
 from zoofleet._outputs.records import column_keys
@@ -87,8 +87,8 @@ class Carried:
 class Refill:
     """New pass-through values for a batch of items, to update rows that are otherwise up to date."""
 
-    def __init__(self, layout: Layout) -> None:
-        self._layout = layout
+    def __init__(self, record_spec: RecordSpec) -> None:
+        self._record_spec = record_spec
         self._places: dict[str, int] = {}
         self._versions: list[str] = []
         self._values: list[dict[str, Any]] = []
@@ -106,7 +106,7 @@ class Refill:
         """Add the rewritten data files to `change`. Rows of `newer_jobs`, an Arrow array of names, are unchanged."""
 
         def places_of(rows: Any) -> list[int | None]:
-            own = of_models(rows, map(model_name_of, self._layout.tasks))
+            own = of_models(rows, map(model_name_of, self._record_spec.tasks))
             own &= ~mask_of(pc.is_in(rows[JOB], newer_jobs))
             columns = (rows[name].to_pylist() for name in (KEY, "source_version", "video", "source"))
             return [self._place(*row) if is_own else None for is_own, *row in zip(own, *columns, strict=True)]
@@ -131,7 +131,7 @@ class Refill:
         versions = pa.array([None if place is None else self._versions[place] for place in places], pa.string())
         versions = pc.if_else(pc.and_(is_set, rows["source"].is_valid()), versions, rows["source_version"])
         rows = with_column(rows, "source_version", versions)
-        columns = self._layout.columns
+        columns = self._record_spec.columns
         for key, column in zip(column_keys(tuple(each.name for each in columns)), columns, strict=True):
             values = [None if at is None else column.arrow_value(self._values[at].get(column.name)) for at in places]
             try:

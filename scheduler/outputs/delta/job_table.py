@@ -14,7 +14,7 @@ import pyarrow as pa
 from pyarrow import compute as pc
 
 from zoofleet._inputs.reading.guard import WITHIN_BUDGET
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.data_files import KEY_COLUMNS, key_of, model_part, table_batches
 from zoofleet._outputs.delta.job_markers import END
 from zoofleet._outputs.delta.log import CHECKPOINT, JOB, KEY, MANIFEST, DataFile, Snapshot
@@ -79,13 +79,13 @@ class JobTable:
         self._interval = interval
         self._job = job
         self._counts = counts
-        self._layout = Layout.of_job(job.spec)
+        self._record_spec = RecordSpec.of_job(job.spec)
         self._manifest = uri_name(job.spec.manifest_uri)
         self._succeeded = job.state == jobs_pb2.Job.STATE_SUCCEEDED
         self._nearby: list[DataFile] | None = None
         """For a recording, the table's files with footage from the same time as the job's."""
         self._index = OverlapIndex(folder, job.job_id)
-        self.table = Table(folder, self._layout, self._report)
+        self.table = Table(folder, self._record_spec, self._report)
 
     def completed(self) -> Ending | None:
         """Return the output's `Ending` if the table has the job's last transaction. Otherwise, validate the table."""
@@ -130,7 +130,7 @@ class JobTable:
         waiting = [*_uncommitted(earlier), file]
         # Commits get rarer as the job grows, which keeps their cost linear. Videos are replaced whole, at the end.
         is_early = 4 * len(waiting) <= len(earlier) - len(waiting) and not self._is_due(earlier)
-        if waits or self._layout.of_frames or is_early:
+        if waits or self._record_spec.of_frames or is_early:
             return {"file": _entry(file), "committed": False}
         change = self._commit(self._name(waiting), lambda now, change: self._merge(now, change, waiting))
         # Obsolete files are deleted only at the end, because a Redis restored from a backup may still refer to them.
@@ -221,7 +221,7 @@ class JobTable:
         rows = read_records(results, frames, last=last, arrays=True)
         with in_parallel(lambda file: self.table.folder.write(file.name, file.data)) as write_later:
             records = with_files(rows, lambda at: f"{self._job.job_id}-{first + at:08d}", write_later, of_table=True)
-            yield from table_batches(records, self._layout, job_name(self._job.job_id), self._manifest)
+            yield from table_batches(records, self._record_spec, job_name(self._job.job_id), self._manifest)
 
     def _merge(
         self,
@@ -241,7 +241,7 @@ class JobTable:
         newer = self._newer(snapshot)
         gone = pruner.gone(snapshot, newer) if pruner else HashSet([])
         added, emptied, stored = list(staged), HashSet([]), None
-        if self._layout.of_frames:
+        if self._record_spec.of_frames:
             added, emptied, stored = self._whole_videos(snapshot, change, staged, inputs)
         if stored is None:
             added, stored = self._by_fingerprints(
@@ -274,7 +274,7 @@ class JobTable:
         """
         by_file = {file: self._index.compute(snapshot, file, is_own=True) for file in added}
         fingerprints = FingerprintSet(by_file[file] for file in added)
-        if not self._layout.of_frames and (fingerprints.has_repeats or not all(map(len, by_file.values()))):
+        if not self._record_spec.of_frames and (fingerprints.has_repeats or not all(map(len, by_file.values()))):
             added = self._distinct(snapshot, change, added)
         stored = snapshot.files if takes_all else self._index.overlapping(snapshot, fingerprints)
         if not is_last:
@@ -297,7 +297,7 @@ class JobTable:
         with WITHIN_BUDGET.memory("the other columns of the replaced rows") as charge:
             carried = Carried(self.table, snapshot, new, charge)
             looks = [] if carried.look is None else [carried.look]
-            is_record = {CHECKPOINT, "gap_seconds"} <= snapshot.stored.keys() and self._layout.of_frames
+            is_record = {CHECKPOINT, "gap_seconds"} <= snapshot.stored.keys() and self._record_spec.of_frames
             if is_record and not may_rewrite(self._job.spec.tasks[0].video.recording):
                 looks.append(partial(check_regions, self._job.spec))
             self.table.remove_rows(snapshot, stored, select, change, looks)

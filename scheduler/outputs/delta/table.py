@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from zoofleet._inputs.reading.guard import WITHIN_BUDGET
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.data_files import KEY_COLUMNS, DataFileWriter, table_schema
 from zoofleet._outputs.delta.log import (
     JOB,
@@ -78,20 +78,22 @@ class Table:
 
     Args:
         folder: the table's folder.
-        layout: the job's layout.
+        record_spec: determines the job's columns.
         report: called with the outcome of each commit, and its change.
 
     Attributes:
         is_timed: whether the job writes recordings, whose data files have statistics of camera and time.
     """
 
-    def __init__(self, folder: Folder, layout: Layout, report: Callable[[str, Change], None] | None = None) -> None:
+    def __init__(
+        self, folder: Folder, record_spec: RecordSpec, report: Callable[[str, Change], None] | None = None
+    ) -> None:
         self.folder = folder
-        self.schema = table_schema(layout)
-        self.is_timed = any(task.video.HasField("recording") for task in layout.tasks) and has_time(self.schema)
-        keys = column_keys(tuple(column.name for column in layout.columns))
-        self._passed = dict(zip(keys, layout.columns, strict=True))
-        has_range = any(has_time_range(task.video.recording) for task in layout.tasks)
+        self.schema = table_schema(record_spec)
+        self.is_timed = any(task.video.HasField("recording") for task in record_spec.tasks) and has_time(self.schema)
+        keys = column_keys(tuple(column.name for column in record_spec.columns))
+        self._passed = dict(zip(keys, record_spec.columns, strict=True))
+        has_range = any(has_time_range(task.video.recording) for task in record_spec.tasks)
         self._selecting = (*KEY_COLUMNS, "time", "pts") if has_range else KEY_COLUMNS
         self._report = report or (lambda *_: None)
 

@@ -22,7 +22,7 @@ from zoofleet._wire.locations import is_uri
 from zoofleet._wire.task_options import FRAME_RULES, OPTIONS
 from zoofleet.errors import InvalidArgumentError, NotFoundError, ZoofleetError
 
-_LAYOUT: Final = "TOML with a [cameras.NAME] table for each camera, and optionally [defaults]"
+_FILE_FORMAT: Final = "TOML with a [cameras.NAME] table for each camera, and optionally [defaults]"
 _NOT_IN_FILES: Final = ("address", "force", "replace")
 _TASK_OPTIONS: Final = {option.flag.removeprefix("--"): option for option in OPTIONS.values()}
 _RULES: Final = {option.flag.removeprefix("--") for option in FRAME_RULES}
@@ -47,7 +47,7 @@ def read_streams(file: Path, add: Any, name_of: Callable[[str, str], str]) -> li
     tables = document.pop("cameras", None) or document.pop("streams", None)
     is_valid = not document and tables and isinstance(tables, dict)
     if not is_valid or not all(isinstance(table, dict) for table in (defaults, *tables.values())):
-        raise InvalidArgumentError(f"{file} has an unexpected layout; accepted: {_LAYOUT}")
+        raise InvalidArgumentError(f"{file} has an unexpected layout; accepted: {_FILE_FORMAT}")
     cameras: list[dict[str, Any]] = []
     where = "[defaults]"
     try:
@@ -113,7 +113,7 @@ def _parse(file: Path) -> dict[str, Any]:
     except UnicodeDecodeError as error:
         raise InvalidArgumentError(f"{file} is not UTF-8 text (byte {error.start}); save it as UTF-8") from None
     except tomllib.TOMLDecodeError as error:
-        raise InvalidArgumentError(f"{file}: {error}; accepted: {_LAYOUT}") from None
+        raise InvalidArgumentError(f"{file}: {error}; accepted: {_FILE_FORMAT}") from None
 
 
 def _by_option(table: Mapping[str, Any], add: Any) -> dict[str, Any]:

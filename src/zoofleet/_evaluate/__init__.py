@@ -7,10 +7,10 @@ To measure without a cluster, call `metric = dataset.new_metric()`, then `metric
 from zoofleet._evaluate.average_precision import AveragePrecision
 from zoofleet._evaluate.datasets import Dataset, open_dataset
 from zoofleet._evaluate.evaluation import Evaluation, Failure
+from zoofleet._evaluate.evaluator import Progress, evaluate
 from zoofleet._evaluate.metrics import EndPointError, MeanIou, Metric, Sample, Scores, TopK
 from zoofleet._evaluate.plots import require_matplotlib, save_plots
 from zoofleet._evaluate.report import Row, published, require_task, rows
-from zoofleet._evaluate.runs import Progress, evaluate
 
 __all__ = [
     "AveragePrecision",

@@ -192,7 +192,9 @@ class _Reader:
     def _mask(self, row: _Row, size: _Size | None) -> _Row:
         value = row.get("segmentation")
         try:
-            return {"segmentation": _runs(_lowercase(value), size) if isinstance(value, dict) else _polygons(value)}
+            return {
+                "segmentation": _run_lengths(_lowercase(value), size) if isinstance(value, dict) else _polygons(value)
+            }
         except ValueError as error:
             self._note("Annotations without a valid mask prevent evaluating masks", f"{_short(row)}, where {error}")
             return {}
@@ -318,7 +320,7 @@ def _outline(polygon: Sequence[float]) -> float:
     return sum(abs(end - start) for start, end in zip([0, 0, *polygon], [*polygon, 0, 0], strict=True))
 
 
-def _runs(value: _Row, size: _Size | None) -> _Row:
+def _run_lengths(value: _Row, size: _Size | None) -> _Row:
     """Validate and normalize a run-length encoded mask. Raises ValueError unless it covers its image exactly."""
     own, counts = size_of(value.get("size")), value.get("counts")
     if own is None or own != (size or own):
@@ -329,8 +331,8 @@ def _runs(value: _Row, size: _Size | None) -> _Row:
             total = int(rle.runs_of(counts).sum())
         except (ZoofleetError, UnicodeEncodeError) as error:
             raise ValueError(f"the run lengths are invalid: {error}") from None
-    elif (numbers := _numbers(counts)) is not None and all(run >= 0 and run.is_integer() for run in numbers):
-        counts = [int(run) for run in numbers]
+    elif (numbers := _numbers(counts)) is not None and all(length >= 0 and length.is_integer() for length in numbers):
+        counts = [int(length) for length in numbers]
         total = sum(counts)
     else:
         raise ValueError("the run lengths are neither a string nor a list of non-negative integers")

@@ -121,7 +121,7 @@ def open_dataset(
     client: Client | None = None,
     **options: Any,
 ) -> Dataset:
-    """Find the items of a dataset, and check its annotations. docs/evaluate.md describes the layouts.
+    """Find the items of a dataset, and check its annotations. docs/evaluate.md describes the formats.
 
     Args:
         model: a name such as `resnet50@IMAGENET1K_V2`, a model's file or folder, `hf://OWNER/REPO`, or custom weights
@@ -152,26 +152,26 @@ def open_dataset(
         UnknownModelError, UnknownWeightsError: there is no such model or weight set.
     """
     name = _model_name(model, client)
-    if (layout := _LAYOUTS.get(kind_of(name))) is None:
+    if (form := _DATASET_FORMATS.get(kind_of(name))) is None:
         raise InvalidArgumentError(f"{name} cannot be evaluated, because its results have no metric")
     images, source = Path(images), None if annotations is None else Path(annotations)
     if limit is not None and limit < 1:
         raise InvalidArgumentError(f"limit is {limit}; accepted: 1 or more")
-    if layout.annotations is None and source is not None:
+    if form.annotations is None and source is not None:
         raise InvalidArgumentError(f"{name} is a classifier: its labels come from folder names, not from {source}")
-    shards, part = find_shards(images, layout.shards_of, split) if layout.shards_of else ([], Split(images, None))
+    shards, part = find_shards(images, form.shards_of, split) if form.shards_of else ([], Split(images, None))
     if shards:
         shard_options = ("class_order", "label_column", "image_column", "member_suffix")
-        layout = replace(layout, read=partial(_read_shards, shards, layout.shards_of), options=shard_options)
-    elif images.is_dir() or (layout.names_files and images.suffix.lower() in (".yaml", ".yml")):
+        form = replace(form, read=partial(_read_shards, shards, form.shards_of), options=shard_options)
+    elif images.is_dir() or (form.names_files and images.suffix.lower() in (".yaml", ".yml")):
         part = find_split(images, source, split, kind_of(name))
     else:
         raise InvalidArgumentError(f"{str(images)!r} is not a folder, a data.yaml, or a shard for a classifier")
     images, source = part.images, part.annotations
     if source is None and kind_of(name) is TaskKind.SEGMENT and has_label_maps(images):
         source = images
-    if layout.annotations is not None and source is None:
-        raise InvalidArgumentError(f"{name} needs annotations: {layout.annotations}")
+    if form.annotations is not None and source is None:
+        raise InvalidArgumentError(f"{name} needs annotations: {form.annotations}")
     request = _Request(
         name,
         images,
@@ -183,15 +183,15 @@ def open_dataset(
         image_column,
         member_suffix,
     )
-    task = layout.task(str(name))
+    task = form.task(str(name))
     options = {option: value for option, value in options.items() if value is not None}
     given = {field.name for field in fields(request)[3:] if getattr(request, field.name) is not None}
-    for option in sorted((given - set(layout.options)) | (options.keys() - {field.name for field in fields(task)})):
+    for option in sorted((given - set(form.options)) | (options.keys() - {field.name for field in fields(task)})):
         raise InvalidArgumentError(f"--{option.replace('_', '-')} does not apply to {name} on {images}", option)
-    found = layout.read(request)
+    found = form.read(request)
     selected, split, split_notes = select(part, found.samples, split)
     samples = _spread(selected, limit)
-    if layout.names_files:
+    if form.names_files:
         _require_files(samples, images, source)
     notes = (*split_notes, *found.notes, *_skipped(images, [request.annotations, *found.files], found.samples))
     task = replace(task, **options)
@@ -369,8 +369,8 @@ def _pair(stem: str, stems: Mapping[str, Sequence[Path]], following: Mapping[Pat
 
 
 @dataclass(frozen=True, slots=True)
-class _Layout:
-    """Describes the dataset layout for one kind of task, and how to read it.
+class _DatasetFormat:
+    """Describes the dataset format for one kind of task, and how to read it.
 
     Attributes:
         task: builds the task with its evaluation options, given a model's name.
@@ -389,15 +389,15 @@ class _Layout:
     names_files: bool = False
 
 
-_LAYOUTS: Final[Mapping[TaskKind, _Layout]] = {
-    TaskKind.CLASSIFY: _Layout(
+_DATASET_FORMATS: Final[Mapping[TaskKind, _DatasetFormat]] = {
+    TaskKind.CLASSIFY: _DatasetFormat(
         partial(Classify, top_k=5),
         None,
         partial(_read_categories, kind=FileKind.IMAGE),
         ("class_order",),
         FileKind.IMAGE,
     ),
-    TaskKind.CLASSIFY_CLIP: _Layout(
+    TaskKind.CLASSIFY_CLIP: _DatasetFormat(
         partial(ClassifyClip, top_k=5),
         None,
         partial(_read_categories, kind=FileKind.VIDEO),
@@ -406,13 +406,15 @@ _LAYOUTS: Final[Mapping[TaskKind, _Layout]] = {
     ),
     # The precision-recall curve needs low-score detections, and COCOeval takes up to 100 per category. With these loose
     # options, only each detector's built-in limits apply, as when the published figures were measured.
-    TaskKind.DETECT: _Layout(
+    TaskKind.DETECT: _DatasetFormat(
         partial(Detect, score_threshold=0.0, max_detections=1000),
         boxes.ACCEPTED,
         _read_boxes,
         ("class_order", "annotation_format", "categories"),
         names_files=True,
     ),
-    TaskKind.SEGMENT: _Layout(Segment, "a folder of label maps", _read_label_maps, ("class_order", "categories")),
-    TaskKind.ESTIMATE_FLOW: _Layout(EstimateFlow, "a folder of flows", _read_flows),
+    TaskKind.SEGMENT: _DatasetFormat(
+        Segment, "a folder of label maps", _read_label_maps, ("class_order", "categories")
+    ),
+    TaskKind.ESTIMATE_FLOW: _DatasetFormat(EstimateFlow, "a folder of flows", _read_flows),
 }

@@ -201,15 +201,15 @@ def _bare_rates(device: torch.device) -> tuple[int, float, float]:
     torch.backends.cudnn.allow_tf32 = False  # as a worker does for the precision `exact`
     model = get_model(ModelName.parse(_TIMED).builder).eval().to(device)
 
-    def seconds(size: int, runs: int) -> float:
+    def seconds(size: int, repeats: int) -> float:
         batch = torch.randn(size, 3, 224, 224, device=device)
         model(batch)
         torch.cuda.synchronize(device)
         start = time.perf_counter()
-        for _ in range(runs):
+        for _ in range(repeats):
             model(batch)
         torch.cuda.synchronize(device)
-        return (time.perf_counter() - start) / runs
+        return (time.perf_counter() - start) / repeats
 
     size, most = 1, WorkerConfig(device=str(device)).batch_size("classify")
     while size < most and seconds(size, 1) < _BATCH_SECONDS:

@@ -133,7 +133,7 @@ def range_of(packed: ranges_pb2.RangeItems, shard: str = "") -> ranges_pb2.Range
 
 def pack_by_shard(items: Iterable[RangeItem]) -> list[ranges_pb2.Range]:
     """Pack items into ranges, one for each consecutive group of items from the same shard."""
-    return [pack(list(run), shard) for shard, run in groupby(items, lambda item: item.shard)]
+    return [pack(list(group), shard) for shard, group in groupby(items, lambda item: item.shard)]
 
 
 def pack_results(results: Iterable[bytes]) -> bytes:

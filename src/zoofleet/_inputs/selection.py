@@ -97,18 +97,20 @@ class Selection:
         version = self._identities.expected_version(uri, version)
         return plain_source_field(item_id, name, version, by_source=_is_by_source(item_id, [uri], name))
 
-    def without_runs(self, entries: Iterator[ManifestItem]) -> Iterator[ManifestItem]:
+    def without_batches(self, entries: Iterator[ManifestItem]) -> Iterator[ManifestItem]:
         """Expand the entries that represent batches of rows into single items, and yield other entries unchanged.
 
         A batch's rows whose results are in an earlier output are counted and dropped.
         """
         for entry in entries:
-            if (run := entry.run) is None:
+            if (batch := entry.batch) is None:
                 yield entry
                 continue
             progress()
-            done, (names, versions) = self.done, self._identities.of_all(run.uris, run.ids)
-            for line, item_id, uri, name, version in zip(run.lines, run.ids, run.uris, names, versions, strict=True):
+            done, (names, versions) = self.done, self._identities.of_all(batch.uris, batch.ids)
+            for line, item_id, uri, name, version in zip(
+                batch.lines, batch.ids, batch.uris, names, versions, strict=True
+            ):
                 by_source = _is_by_source(item_id, [uri], name)
                 if done is not None and (reason := done.reason(item_id, name, version, by_source=by_source)):
                     self.counts[reason] += 1

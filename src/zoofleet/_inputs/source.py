@@ -14,11 +14,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
-from zoofleet._inputs.formats import Row, is_listing, is_shard, location, read_rows, read_runs, shortened
+from zoofleet._inputs.formats import Row, is_listing, is_shard, location, read_batches, read_rows, shortened
+from zoofleet._inputs.formats.batches import RowBatch, grouped, rows_of
 from zoofleet._inputs.formats.choices import Choices
 from zoofleet._inputs.formats.members import Member
 from zoofleet._inputs.formats.rows import id_text, to_row
-from zoofleet._inputs.formats.runs import RowRun, grouped, rows_of
 from zoofleet._inputs.formats.table_rows import TableFile, TableRows
 from zoofleet._inputs.reading.budget import keep
 from zoofleet._inputs.reading.parquet_file import UnreadableError
@@ -52,8 +52,8 @@ class ManifestItem:
         uris: the item's URIs as they were listed.
         columns: if `item` is an error, the pass-through values of its result, from `Choices.encode`.
         member: the shard member that it was made from, if any.
-        run: if set, this item represents a whole batch of rows, and the other fields describe the last of them. Only
-            set for readers that pass `in_runs`.
+        batch: if set, this item represents a whole batch of rows, and the other fields describe the last of them. Only
+            set for readers that pass `in_batches`.
     """
 
     item_id: str
@@ -63,7 +63,7 @@ class ManifestItem:
     uris: Sequence[str] = ()
     columns: bytes = b""
     member: Member | None = None
-    run: RowRun | None = None
+    batch: RowBatch | None = None
 
     @property
     def item(self) -> vision_pb2.Item | ZoofleetError:
@@ -85,7 +85,7 @@ class ShardListError(InvalidArgumentError):
 
 
 def read_manifest(
-    storage: Storage, uri: str, start: int, after: str = "", choices: Choices | None = None, *, in_runs: bool = False
+    storage: Storage, uri: str, start: int, after: str = "", choices: Choices | None = None, *, in_batches: bool = False
 ) -> Iterator[ManifestItem]:
     """Lazily read the items of a manifest. docs/manifests.md describes the formats.
 
@@ -100,7 +100,7 @@ def read_manifest(
         after: for a folder or pattern, the last skipped file. File paths are unique, so the listing can resume there
             instead of at the beginning.
         choices: the job's options; None for none.
-        in_runs: whether items after the first may represent batches of rows; see `ManifestItem.run`.
+        in_batches: whether items after the first may represent batches of rows; see `ManifestItem.batch`.
 
     Raises:
         EmbeddedImagesError, ShardListError: the file is a shard, or a list of shards.
@@ -116,14 +116,14 @@ def read_manifest(
         with suppress(InvalidArgumentError):
             plain = next(read_rows(storage, uri), None)
         _refuse_shards(plain)
-    runs = read_runs(storage, uri, choices)
-    if (first := next(runs, None)) is not None:
+    batches = read_batches(storage, uri, choices)
+    if (first := next(batches, None)) is not None:
         _refuse_shards(None if start else next(rows_of([first])))
-        yield from _unique_items(chain([first], runs), start, "line {}".format, in_runs=in_runs)
+        yield from _unique_items(chain([first], batches), start, "line {}".format, in_batches=in_batches)
 
 
 def read_parts(
-    storage: Storage, uris: Iterable[str], root: str, start: int, choices: Choices, *, in_runs: bool = False
+    storage: Storage, uris: Iterable[str], root: str, start: int, choices: Choices, *, in_batches: bool = False
 ) -> Iterator[ManifestItem]:
     """Read several list files as one manifest, like `read_manifest`.
 
@@ -136,7 +136,7 @@ def read_parts(
         part = bisect_left(firsts, line) - 1
         return shortened(f"line {line - firsts[part]} of {names[part]}", MAX_ITEM_ID_BYTES)
 
-    def rows() -> Iterator[Row | RowRun]:
+    def rows() -> Iterator[Row | RowBatch]:
         line = 0
         for uri in uris:
             name = without_login(location(uri).removeprefix(root))
@@ -144,9 +144,9 @@ def read_parts(
             firsts.append(before := line)
             names.append(name)
             folder = "" if isinstance(uri, TableFile) else name[: name.rfind("/") + 1]
-            runs = read_runs(storage, uri, choices)
-            for row in rows_of(runs) if folder else runs:
-                if isinstance(row, RowRun):
+            batches = read_batches(storage, uri, choices)
+            for row in rows_of(batches) if folder else batches:
+                if isinstance(row, RowBatch):
                     line = before + row.lines[-1]
                     yield replace(row, lines=range(before + row.lines[0], line + 1))
                     continue
@@ -159,7 +159,7 @@ def read_parts(
                 else:
                     yield row._replace(line=line)
 
-    return _unique_items(rows(), start, place, in_runs=in_runs)
+    return _unique_items(rows(), start, place, in_batches=in_batches)
 
 
 def require_unique_ids(storage: Storage, files: Iterable[TableFile]) -> None:
@@ -192,35 +192,39 @@ def _refuse_shards(first: Row | None) -> None:
 
 
 def _unique_items(
-    rows: Iterator[Row | RowRun], start: int, place: Callable[[int], str], *, in_runs: bool
+    rows: Iterator[Row | RowBatch], start: int, place: Callable[[int], str], *, in_batches: bool
 ) -> Iterator[ManifestItem]:
     """Yield the items after the first `start`, checked for duplicate ids. `place` formats a line number for errors."""
     for each in _checked(rows, place):
-        count = len(each.ids) if isinstance(each, RowRun) else 1
-        if in_runs and start < 0 and isinstance(each, RowRun):
-            yield replace(to_item(Row(each.lines[-1], each.ids[-1], [each.uris[-1]])), run=each)
+        count = len(each.ids) if isinstance(each, RowBatch) else 1
+        if in_batches and start < 0 and isinstance(each, RowBatch):
+            yield replace(to_item(Row(each.lines[-1], each.ids[-1], [each.uris[-1]])), batch=each)
         elif start < count:
             yield from map(to_item, islice(rows_of([each]), max(start, 0), None))
         start -= count
 
 
-def _checked(rows: Iterator[Row | RowRun], place: Callable[[int], str]) -> Iterator[Row | RowRun]:
+def _checked(rows: Iterator[Row | RowBatch], place: Callable[[int], str]) -> Iterator[Row | RowBatch]:
     """Turn rows that repeat an id, or that list a shard, into errors.
 
     A repeated image without an explicit id gets a numbered id instead, unless that id is taken too.
     """
     ids, numbers = _Ids(), _RepeatNumbers()
     for block in _blocks(rows):
-        runs = [each if isinstance(each, RowRun) else RowRun([each.line], [each.item_id], each.uris) for each in block]
-        lines = list(chain.from_iterable(run.lines for run in runs))
-        repeats = ids.add(list(chain.from_iterable(run.ids for run in runs)), lines)
+        batches = [
+            each if isinstance(each, RowBatch) else RowBatch([each.line], [each.item_id], each.uris) for each in block
+        ]
+        lines = list(chain.from_iterable(batch.lines for batch in batches))
+        repeats = ids.add(list(chain.from_iterable(batch.ids for batch in batches)), lines)
         earlier = {lines[position]: line for position, line in repeats.items()}
         renamed = numbers.new_ids(row for row in rows_of(block) if row.line in earlier) if earlier else {}
         if renamed:
             taken = ids.add(list(renamed.values()), list(renamed))
             renamed = {line: name for position, (line, name) in enumerate(renamed.items()) if position not in taken}
-        for each, run in zip(block, runs, strict=True):
-            if earlier.keys().isdisjoint(run.lines) and not any(map(str.endswith, run.uris, repeat(SHARD_SUFFIXES))):
+        for each, batch in zip(block, batches, strict=True):
+            if earlier.keys().isdisjoint(batch.lines) and not any(
+                map(str.endswith, batch.uris, repeat(SHARD_SUFFIXES))
+            ):
                 yield each
             else:
                 yield from grouped(_checked_row(row, earlier.get(row.line), renamed, place) for row in rows_of([each]))
@@ -238,14 +242,14 @@ def _checked_row(row: Row, earlier: int | None, renamed: dict[int, str], place: 
     return row
 
 
-def _blocks(rows: Iterator[Row | RowRun]) -> Iterator[list[Row | RowRun]]:
+def _blocks(rows: Iterator[Row | RowBatch]) -> Iterator[list[Row | RowBatch]]:
     """Yield blocks of rows. If reading fails, the rows read so far are yielded before the error is raised."""
-    block: list[Row | RowRun] = []
+    block: list[Row | RowBatch] = []
     count = size = 0
     try:
         for each in rows:
             block.append(each)
-            count += len(each.ids) if isinstance(each, RowRun) else 1
+            count += len(each.ids) if isinstance(each, RowBatch) else 1
             size += sum(map(len, each.uris)) + (len(each.columns) if isinstance(each, Row) else 0)
             if count >= _BLOCK_ITEMS or size > _BLOCK_BYTES:
                 yield list(grouped(block))
@@ -299,10 +303,10 @@ class _Ids:
     similar size are merged, up to a size limit that keeps the memory for merging small.
     """
 
-    _RUN = 2**20
+    _MAX_MERGED = 2**20
 
     def __init__(self) -> None:
-        self._runs: list[tuple[NDArray[np.int64], NDArray[np.uint32]]] = []
+        self._sorted: list[tuple[NDArray[np.int64], NDArray[np.uint32]]] = []
 
     def add(self, ids: Sequence[str], lines: Sequence[int]) -> dict[int, int]:
         """Add ids, and return the duplicates as {index in `ids`: line on which the id first occurred}."""
@@ -314,21 +318,21 @@ class _Ids:
         repeats = np.flatnonzero(hashes[1:] == hashes[:-1]) + 1
         for position in repeats:
             earlier[position] = earlier[position - 1] or at[position - 1]
-        for run_hashes, run_lines in self._runs:
-            found = np.searchsorted(run_hashes, hashes)
-            found[found == len(run_hashes)] = 0
-            is_known = run_hashes[found] == hashes
-            earlier[is_known] = run_lines[found[is_known]]
+        for known_hashes, known_lines in self._sorted:
+            found = np.searchsorted(known_hashes, hashes)
+            found[found == len(known_hashes)] = 0
+            is_known = known_hashes[found] == hashes
+            earlier[is_known] = known_lines[found[is_known]]
         is_new = earlier == 0
         keep(self, 12 * int(is_new.sum()))
         self._insert(hashes[is_new], at[is_new])
         return dict(zip(order[~is_new].tolist(), earlier[~is_new].tolist(), strict=True))
 
     def _insert(self, hashes: NDArray[np.int64], lines: NDArray[np.uint32]) -> None:
-        while self._runs and len(self._runs[-1][0]) <= min(2 * len(hashes), self._RUN):
-            run_hashes, run_lines = self._runs.pop()
-            hashes, lines = np.concatenate((run_hashes, hashes)), np.concatenate((run_lines, lines))
+        while self._sorted and len(self._sorted[-1][0]) <= min(2 * len(hashes), self._MAX_MERGED):
+            known_hashes, known_lines = self._sorted.pop()
+            hashes, lines = np.concatenate((known_hashes, hashes)), np.concatenate((known_lines, lines))
             order = np.argsort(hashes, kind="stable")
             hashes, lines = hashes[order], lines[order]
         if len(hashes):
-            self._runs.append((hashes, lines))
+            self._sorted.append((hashes, lines))

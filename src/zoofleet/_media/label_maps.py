@@ -84,8 +84,8 @@ _END: Final = _chunk(b"IEND", b"")
 
 @lru_cache(1024)
 def _header(height: int, width: int) -> bytes:
-    layout = struct.pack(">2I5B", width, height, 8, 3, 0, 0, 0)  # 8-bit palette indices, not interlaced
-    return b"\x89PNG\r\n\x1a\n" + _chunk(b"IHDR", layout) + _chunk(b"PLTE", voc_palette().tobytes())
+    header = struct.pack(">2I5B", width, height, 8, 3, 0, 0, 0)  # 8-bit palette indices, not interlaced
+    return b"\x89PNG\r\n\x1a\n" + _chunk(b"IHDR", header) + _chunk(b"PLTE", voc_palette().tobytes())
 
 
 def _png(height: int, width: int, compressed: bytes) -> bytes:

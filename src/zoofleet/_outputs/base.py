@@ -1,4 +1,4 @@
-"""The base class of the file formats for results, and the `Layout` that describes an output's columns."""
+"""The base class of the file formats for results, and the `RecordSpec` that describes an output's columns."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Record = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class RecordSpec:
     """The properties of a job or camera that determine the columns of its output files.
 
     Attributes:
@@ -39,8 +39,8 @@ class Layout:
     level: int = LEVEL
 
     @classmethod
-    def of_job(cls, spec: jobs_pb2.Job) -> Layout:
-        """Return the layout of a job's output."""
+    def of_job(cls, spec: jobs_pb2.Job) -> RecordSpec:
+        """Return the record spec of a job's output."""
         columns = [Column.from_proto(each) for each in spec.columns]
         return cls(spec.tasks, columns, spec.tasks[0].HasField("video"), level=spec.feature_level)
 
@@ -66,7 +66,9 @@ class Format(ABC):
         return (f"part-{number:05d}.{self.suffix}",)
 
     @abstractmethod
-    def encode(self, records: Iterable[Mapping[str, Any]], layout: Layout, number: int = 0) -> dict[str, bytes]:
+    def encode(
+        self, records: Iterable[Mapping[str, Any]], record_spec: RecordSpec, number: int = 0
+    ) -> dict[str, bytes]:
         """Encode `records` as part `number`, and return {file name: content}, with the part before its side files."""
 
     @abstractmethod

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.parquet import passed_through, schema_of
 from zoofleet._outputs.records import attachment_of, harmless_name
 from zoofleet._values.columns import values_of
@@ -75,8 +75,8 @@ class TaskRows:
             source = bytes_field(_SOURCE, item.source.SerializeToString())
             yield b"".join((string_field(_ITEM_ID, item.item_id), results[row], source, digest))
 
-    def record_batch(self, layout: Layout, attach: Attach) -> Any:
-        """Return the rows as a `pyarrow.RecordBatch` of `schema_of(layout)`. Label maps are stored through `attach`."""
+    def record_batch(self, record_spec: RecordSpec, attach: Attach) -> Any:
+        """Return the rows as a `pyarrow.RecordBatch` of `schema_of(record_spec)`. `attach` stores label maps."""
         import pyarrow as pa
 
         task, items, rows, count = self.batch.task, self.items, np.array(self.rows), len(self.rows)
@@ -96,10 +96,10 @@ class TaskRows:
             ]
         for name, text in (("model", task.model), ("model_name", task.model_name), ("task_digest", task_digest(task))):
             columns[name] = pa.repeat(pa.scalar(text or None, pa.string()), count)
-        values = [values_of(item.source) for item in items] if layout.columns else []
-        for key, column in passed_through(layout).items():
+        values = [values_of(item.source) for item in items] if record_spec.columns else []
+        for key, column in passed_through(record_spec).items():
             columns[key] = [column.arrow_value(each.get(column.name)) for each in values]
-        schema = schema_of(layout)
+        schema = schema_of(record_spec)
         arrays = [columns[each.name] if each.name in columns else pa.nulls(count, each.type) for each in schema]
         return pa.record_batch(arrays, schema=schema)
 

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, Final
 
-from zoofleet._outputs.base import Format, Layout, Record
+from zoofleet._outputs.base import Format, Record, RecordSpec
 from zoofleet._outputs.delta.log_copy import Opener
 from zoofleet._outputs.image_ids import ImageIds, stable_id
 from zoofleet._outputs.json_lines import json_line, read_lines
@@ -52,19 +52,21 @@ class Coco(Format):
         """Return the file names for a part's detections, image ids and errors."""
         return *super().part_names(number), f"images-{number:05d}.jsonl", f"errors-{number:05d}.jsonl"
 
-    def encode(self, records: Iterable[Mapping[str, Any]], layout: Layout, number: int = 0) -> dict[str, bytes]:
+    def encode(
+        self, records: Iterable[Mapping[str, Any]], record_spec: RecordSpec, number: int = 0
+    ) -> dict[str, bytes]:
         """Encode `records` as a COCO file and its side files, and return their contents by file name.
 
         Video frames get no side file of image ids, because COCO's dataset format has its own list of images.
         """
         part_name, images_name, errors_name = self.part_names(number)
-        category_ids = layout.tasks[0].category_ids if layout.tasks else ()
-        keys = column_keys(tuple(column.name for column in layout.columns))
-        if layout.of_frames:
+        category_ids = record_spec.tasks[0].category_ids if record_spec.tasks else ()
+        keys = column_keys(tuple(column.name for column in record_spec.columns))
+        if record_spec.of_frames:
             data_set, failed = _data_set(number, records, category_ids, keys)
             return {part_name: json_line(data_set).encode(), errors_name: "".join(map(json_line, failed)).encode()}
         rows, images, errors = [], [], []
-        image_ids = layout.image_ids or ImageIds()
+        image_ids = record_spec.image_ids or ImageIds()
         for record in records:
             image = image_ids.assign(record["item"])
             images.append(json_line({"item": record["item"], "image_id": image} | values_in(record, keys)))

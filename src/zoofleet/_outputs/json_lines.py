@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, Final
 import numpy as np
 import orjson
 
-from zoofleet._outputs.base import Format, Layout, Record
+from zoofleet._outputs.base import Format, Record, RecordSpec
 from zoofleet._outputs.delta.log_copy import Opener
 from zoofleet._outputs.records import lossless, rfc3339
 from zoofleet._outputs.updates.entry_blocks import EntryBlock, in_blocks
@@ -87,7 +87,9 @@ class JsonLines(Format):
 
     suffix = "jsonl"
 
-    def encode(self, records: Iterable[Mapping[str, Any]], layout: Layout, number: int = 0) -> dict[str, bytes]:
+    def encode(
+        self, records: Iterable[Mapping[str, Any]], record_spec: RecordSpec, number: int = 0
+    ) -> dict[str, bytes]:
         """Encode `records` as JSON Lines, and return {file name of part `number`: content}."""
         return {self.part_names(number)[0]: b"".join(json_line(record).encode() for record in records)}
 

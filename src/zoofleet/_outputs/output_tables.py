@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, Final
 import pyarrow as pa
 from pyarrow import parquet as pq
 
-from zoofleet._outputs.base import Layout, Record
+from zoofleet._outputs.base import Record, RecordSpec
 from zoofleet._outputs.delta.job_markers import list_markers, why_table_incomplete
 from zoofleet._outputs.delta.log import Snapshot, has_table, read_snapshot
 from zoofleet._outputs.delta.log_copy import Lister, Opener
@@ -104,7 +104,7 @@ class OutputReader:
 
     def pieces(self, name: str) -> Iterator[pa.Table]:
         """Yield the results in a JSON Lines file as tables of bounded size, whose schemas may differ."""
-        schema = schema_of(Layout())
+        schema = schema_of(RecordSpec())
         with _damage(name), self._open(name) as file:
             yield self._wanted(_empty(schema))
             for block in read_blocks(file):
@@ -122,7 +122,7 @@ class OutputReader:
         Tables of earlier releases lack columns, and types inferred from JSON can differ between tables. `tables` is
         iterated several times.
         """
-        schemas = [self._wanted(_empty(schema_of(Layout()))).schema]
+        schemas = [self._wanted(_empty(schema_of(RecordSpec()))).schema]
         for table in tables:
             if table.schema not in schemas:
                 schemas.append(table.schema)
@@ -241,7 +241,7 @@ class OutputReader:
     def _job(self, folder: str, parts: Parts) -> Iterator[pa.Table]:
         if parts.why_incomplete:
             self.incomplete.add(parts.why_incomplete)
-        yield self._wanted(_empty(schema_of(Layout())))
+        yield self._wanted(_empty(schema_of(RecordSpec())))
         for name in parts.counts:
             count = 0
             for table in self._file(folder + name):
@@ -263,11 +263,11 @@ class OutputReader:
                         yield pa.Table.from_batches([batch])
             elif _CAMERA_FILE.fullmatch(name):
                 with self._open(name) as file:
-                    yield from self._tables(map(with_times, read_lines(file)), schema_of(Layout(of_camera=True)))
+                    yield from self._tables(map(with_times, read_lines(file)), schema_of(RecordSpec(of_camera=True)))
             elif isinstance(form, JsonLines):
                 yield from self.pieces(name)
             else:
-                yield from self._tables(form.decode(self._open, name), schema_of(Layout()))
+                yield from self._tables(form.decode(self._open, name), schema_of(RecordSpec()))
 
     def _tables(self, records: Iterator[Record], schema: pa.Schema) -> list[pa.Table]:
         """Convert records to tables of `schema`. Other keys become extra columns, whose types are inferred."""

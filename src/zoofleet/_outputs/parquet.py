@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from itertools import islice
 from typing import Any, BinaryIO, Final
 
-from zoofleet._outputs.base import Format, Layout
+from zoofleet._outputs.base import Format, RecordSpec
 from zoofleet._outputs.records import column_keys
 from zoofleet._outputs.updates.entry_blocks import EntryBlock
 from zoofleet._outputs.updates.identity import ENTRY_KEYS
@@ -66,13 +66,15 @@ class Parquet(Format):
         """Raise FailedPreconditionError if pyarrow is not installed. All task kinds are supported."""
         require_pyarrow()
 
-    def encode(self, records: Iterable[Mapping[str, Any]], layout: Layout, number: int = 0) -> dict[str, bytes]:
+    def encode(
+        self, records: Iterable[Mapping[str, Any]], record_spec: RecordSpec, number: int = 0
+    ) -> dict[str, bytes]:
         """Encode `records` as Parquet, and return {file name of part `number`: content}.
 
         Raises FailedPreconditionError if pyarrow is not installed.
         """
         require_pyarrow()
-        return {self.part_names(number)[0]: encode_batches(batches_of(records, layout), layout)}
+        return {self.part_names(number)[0]: encode_batches(batches_of(records, record_spec), record_spec)}
 
     def read(self, file: BinaryIO, name: str) -> Iterator[EntryBlock]:
         """Yield the identifying fields of the results in a Parquet file, in blocks.
@@ -99,42 +101,42 @@ class Parquet(Format):
             raise InvalidArgumentError(f"{name} is damaged, or is not a Parquet file of results: {reason}") from None
 
 
-def encode_batches(batches: Iterable[Any], layout: Layout) -> bytes:
-    """Return a Parquet file with record batches of `schema_of(layout)`."""
+def encode_batches(batches: Iterable[Any], record_spec: RecordSpec) -> bytes:
+    """Return a Parquet file with record batches of `schema_of(record_spec)`."""
     import pyarrow as pa
     from pyarrow import parquet
 
     buffer = pa.BufferOutputStream()
-    parquet.write_table(pa.Table.from_batches(batches, schema=schema_of(layout)), buffer)
+    parquet.write_table(pa.Table.from_batches(batches, schema=schema_of(record_spec)), buffer)
     data: bytes = buffer.getvalue().to_pybytes()
     return data
 
 
-def schema_of(layout: Layout) -> Any:
+def schema_of(record_spec: RecordSpec) -> Any:
     """Return the `pyarrow.Schema` of an output. Pass-through columns come last."""
     import pyarrow as pa
 
-    own = [*_shared_columns(of_camera=layout.of_camera)]
-    if any(task.video.HasField("recording") for task in layout.tasks):
+    own = [*_shared_columns(of_camera=record_spec.of_camera)]
+    if any(task.video.HasField("recording") for task in record_spec.tasks):
         time, camera, gap_seconds = map(_column, RECORDING_FIELDS)
-        recording = layout.tasks[0].video.recording
+        recording = record_spec.tasks[0].video.recording
         own.append(time)
         if CAMERA in recording.layout:
             own.append(camera)
-        if recording.joined and gap_seconds.name not in passed_through(layout):
+        if recording.joined and gap_seconds.name not in passed_through(record_spec):
             own.append(gap_seconds)
-    if layout.level >= REJOINED_VISITS and any(task.video.zones for task in layout.tasks):
+    if record_spec.level >= REJOINED_VISITS and any(task.video.zones for task in record_spec.tasks):
         own.append(_column(EVENTS_LOST))
-    possible = {each.key for task in layout.tasks for each in outcome_fields(task)}.difference(_SHARED_COLUMNS)
+    possible = {each.key for task in record_spec.tasks for each in outcome_fields(task)}.difference(_SHARED_COLUMNS)
     own += [_column(each) for each in OUTCOME_FIELDS if each.key in possible]
-    return pa.schema([*own, *((key, column.arrow_type()) for key, column in passed_through(layout).items())])
+    return pa.schema([*own, *((key, column.arrow_type()) for key, column in passed_through(record_spec).items())])
 
 
-def batches_of(records: Iterable[Mapping[str, Any]], layout: Layout, schema: Any = None) -> Iterator[Any]:
-    """Yield records as `pyarrow.RecordBatch`es of `schema_of(layout)`, or of a schema that extends it."""
+def batches_of(records: Iterable[Mapping[str, Any]], record_spec: RecordSpec, schema: Any = None) -> Iterator[Any]:
+    """Yield records as `pyarrow.RecordBatch`es of `schema_of(record_spec)`, or of a schema that extends it."""
     import pyarrow as pa
 
-    schema, columns = schema or schema_of(layout), passed_through(layout)
+    schema, columns = schema or schema_of(record_spec), passed_through(record_spec)
 
     def row(record: Mapping[str, Any]) -> Mapping[str, Any]:
         values = {key: column.arrow_value(record.get(key)) for key, column in columns.items()}
@@ -154,9 +156,11 @@ def with_events_lost(record: Mapping[str, Any]) -> Mapping[str, Any]:
     return record
 
 
-def passed_through(layout: Layout) -> dict[str, Column]:
+def passed_through(record_spec: RecordSpec) -> dict[str, Column]:
     """Return the columns that are copied from the input manifest to the results, keyed by their names in the output."""
-    return dict(zip(column_keys(tuple(column.name for column in layout.columns)), layout.columns, strict=True))
+    return dict(
+        zip(column_keys(tuple(column.name for column in record_spec.columns)), record_spec.columns, strict=True)
+    )
 
 
 @cache

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from zoofleet._outputs.base import Layout, Record
+from zoofleet._outputs.base import Record, RecordSpec
 from zoofleet._outputs.batch_rows import Attach, BatchRow, TaskRows, serialized
 from zoofleet._outputs.parquet import batches_of, encode_batches, require_pyarrow
 from zoofleet._outputs.parts import File, file_path, read_stored, with_files
@@ -34,7 +34,7 @@ def encode_range_part(
     Raises:
         FailedPreconditionError: the format is unknown, or needs pyarrow, which is not installed.
     """
-    layout, is_table = Layout.of_job(job), job.output.format == jobs_pb2.Output.FORMAT_DELTA
+    record_spec, is_table = RecordSpec.of_job(job), job.output.format == jobs_pb2.Output.FORMAT_DELTA
     if not is_table and job.output.format not in FORMATS:
         raise FailedPreconditionError(f"output format {job.output.format} is unknown to this worker")
     files: list[File] = []
@@ -50,29 +50,29 @@ def encode_range_part(
         return files[-1].name
 
     if is_table:
-        batches = _record_batches(results, records, layout, attach)
+        batches = _record_batches(results, records, record_spec, attach)
         from zoofleet._outputs.delta.data_files import encode_data_file, table_schema, with_table_columns
 
-        batches = [with_table_columns(batch, layout, job.name, uri_name(job.manifest_uri)) for batch in batches]
-        part, _ = encode_data_file(batches, table_schema(layout))
+        batches = [with_table_columns(batch, record_spec, job.name, uri_name(job.manifest_uri)) for batch in batches]
+        part, _ = encode_data_file(batches, table_schema(record_spec))
     elif is_parquet:
-        part = encode_batches(_record_batches(results, records, layout, attach), layout)
+        part = encode_batches(_record_batches(results, records, record_spec, attach), record_spec)
     else:
-        (part,) = FORMATS[job.output.format].encode(records, layout).values()
+        (part,) = FORMATS[job.output.format].encode(records, record_spec).values()
     return part, {file.name: file.data for file in files}
 
 
 def _record_batches(
-    results: Sequence[bytes | BatchRow], records: Iterable[Record], layout: Layout, attach: Attach
+    results: Sequence[bytes | BatchRow], records: Iterable[Record], record_spec: RecordSpec, attach: Attach
 ) -> list[Any]:
     """Return all results as Arrow record batches, in order. `records` has a record for each serialized result."""
     require_pyarrow()
     import pyarrow as pa
 
-    batches = list(batches_of(records, layout))
+    batches = list(batches_of(records, record_spec))
     places = [place for place, result in enumerate(results) if isinstance(result, bytes)]
     for rows in TaskRows.among(results):
-        batches.append(rows.record_batch(layout, attach))
+        batches.append(rows.record_batch(record_spec, attach))
         places += rows.places
     if places != sorted(places):
         batches = pa.Table.from_batches(batches).take(np.argsort(places)).to_batches()

@@ -17,8 +17,8 @@ from zoofleet._media.discovery import FileKind, discover
 from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._portable import path_of
 from zoofleet._runs.identity import digest
-from zoofleet._runs.plan import Plan, Resume
 from zoofleet._runs.queueing import QueuedJob
+from zoofleet._runs.strategy import Resume, Strategy
 from zoofleet._runs.submission import Submission
 from zoofleet._values.tasks import models_of
 from zoofleet._wire.sources import LocalSources
@@ -27,14 +27,14 @@ from zoofleet.errors import ZoofleetError
 _DEFAULT_DRAWING: Final = (True, False, None)
 
 
-def describe(client: Client, submission: Submission, plan: Plan) -> Unfinished:
+def describe(client: Client, submission: Submission, strategy: Strategy) -> Unfinished:
     """Return the resume marker for a submission, without job names.
 
     Call this before the videos are read, because the marker records the versions of their files.
     """
     drawing = _drawing(submission)
     marker = Unfinished(_command(submission, drawing), inputs=submission.identity.inputs, drawing=drawing)
-    if submission.files.videos or plan.resume is Resume.FOLLOW:
+    if submission.files.videos or strategy.resume is Resume.FOLLOW:
         files = submission.files.videos or manifest_files(submission)
         return replace(marker, videos=version_of(client, submission, files))
     return marker

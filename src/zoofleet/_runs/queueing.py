@@ -1,4 +1,4 @@
-"""Queues a submission's jobs, by upload or by manifest as its plan says."""
+"""Queues a submission's jobs, by upload or by manifest as its strategy says."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Final, cast
 from zoofleet import Client, Item, Job, Manifest, Task, Videos, VideoTask
 from zoofleet._client.items import PendingManifest
 from zoofleet._runs.inputs import named_by_location
-from zoofleet._runs.plan import Plan, Route
 from zoofleet._runs.sending import Upload, new_manifest_path, write_manifest
+from zoofleet._runs.strategy import Route, Strategy
 from zoofleet._runs.submission import JobOptions, Submission
 from zoofleet._terminal.console import Bar, progress, stderr, warn
 from zoofleet._terminal.job_status import print_failures, queueing_notice
@@ -54,24 +54,24 @@ class QueuedJob:
 class NotSharedError(FailedPreconditionError):
     """The cluster reported that it can read this machine's files, but it cannot, as when it is behind a tunnel.
 
-    The run is then planned again, with uploads.
+    The run's strategy is then chosen again, with uploads.
     """
 
 
 def queue_jobs(
-    client: Client, submission: Submission, plan: Plan, followed: QueuedJob | None = None
+    client: Client, submission: Submission, strategy: Strategy, followed: QueuedJob | None = None
 ) -> list[QueuedJob]:
     """Queue all jobs of a submission, or none. `followed` is an existing job to reuse instead of a new one.
 
     Raises:
-        NotSharedError: the plan has the cluster read local files in place, but the cluster cannot read them.
+        NotSharedError: the strategy has the cluster read local files in place, but the cluster cannot read them.
     """
     if submission.manifest is not None:
         return [followed or _queue_manifest(client, submission, submission.manifest)]
-    jobs = [_queue_items(client, submission, plan)] if plan.items else []
+    jobs = [_queue_items(client, submission, strategy)] if strategy.items else []
     try:
-        if plan.videos:
-            jobs.append(followed or _queue_videos(client, submission, plan))
+        if strategy.videos:
+            jobs.append(followed or _queue_videos(client, submission, strategy))
     except BaseException:
         for each in jobs:
             with suppress(ZoofleetError):
@@ -91,15 +91,15 @@ def _queue_manifest(client: Client, submission: Submission, manifest: Manifest) 
         return QueuedJob(client.create_job(manifest, tasks, **submission.options))
 
 
-def _queue_items(client: Client, submission: Submission, plan: Plan) -> QueuedJob:
-    if plan.items is Route.UPLOAD:
-        return _upload(client, submission, plan)
+def _queue_items(client: Client, submission: Submission, strategy: Strategy) -> QueuedJob:
+    if strategy.items is Route.UPLOAD:
+        return _upload(client, submission, strategy)
     return _queue_in_place(client, submission.files.items, submission.tasks, submission.options)
 
 
-def _queue_videos(client: Client, submission: Submission, plan: Plan) -> QueuedJob:
+def _queue_videos(client: Client, submission: Submission, strategy: Strategy) -> QueuedJob:
     options, videos = _video_options(submission), submission.files.videos
-    if plan.videos is Route.UPLOAD:
+    if strategy.videos is Route.UPLOAD:
         return _upload_videos(client, submission, options)
     paths = dict(zip(named_by_location(videos, room=SEGMENT_ID_BYTES), videos, strict=True))
     recording = submission.video_tasks[0].recording
@@ -125,10 +125,10 @@ def _queue_in_place(
     return QueuedJob(job, manifest=manifest)
 
 
-def _upload(client: Client, submission: Submission, plan: Plan) -> QueuedJob:
+def _upload(client: Client, submission: Submission, strategy: Strategy) -> QueuedJob:
     with progress(transient=True) as bars, queueing_notice(lambda: sum(task.completed for task in bars.tasks)):
         bar = Bar(bars, "Sending", len(submission.files.items), "items")
-        upload = Upload(submission.files.items, bar.show, sends_errors=plan.cluster.stores_read_errors)
+        upload = Upload(submission.files.items, bar.show, sends_errors=strategy.cluster.stores_read_errors)
         items = cast("Iterable[Item]", upload)  # the client also accepts protobuf items
         try:
             job = client.create_job(items, submission.tasks, **submission.options)
@@ -138,7 +138,7 @@ def _upload(client: Client, submission: Submission, plan: Plan) -> QueuedJob:
         except ZoofleetError:
             print_failures(upload.failures)  # if no file was readable, these explain why the job has no items
             raise
-    if plan.cluster.stores_read_errors:
+    if strategy.cluster.stores_read_errors:
         return QueuedJob(job, unreadable=upload.failures)
     return QueuedJob(job, unsent=upload.failures)
 

@@ -24,9 +24,9 @@ from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._runs import markers
 from zoofleet._runs.collecting import collect, collect_missing, ended_early
 from zoofleet._runs.folders.writer import ResultWriter
-from zoofleet._runs.plan import Plan, Resume, Route
 from zoofleet._runs.queueing import QueuedJob
 from zoofleet._runs.report import Report
+from zoofleet._runs.strategy import Resume, Route, Strategy
 from zoofleet._runs.submission import Submission
 from zoofleet._terminal.console import counted, notice, warn
 from zoofleet._terminal.job_status import print_warnings
@@ -88,7 +88,9 @@ class _Step(Enum):
     """Neither cancel nor reuse the job, for example because it has inputs that this run does not cover."""
 
 
-def resume(client: Client, submission: Submission, plan: Plan, marker: Unfinished, *, is_temporary: bool) -> Resumed:
+def resume(
+    client: Client, submission: Submission, strategy: Strategy, marker: Unfinished, *, is_temporary: bool
+) -> Resumed:
     """Reuse the results and jobs of an interrupted run into the same output folder, if this submission repeats it.
 
     `marker` is the current run's resume marker, and `is_temporary` says whether the cluster is a temporary one.
@@ -100,8 +102,8 @@ def resume(client: Client, submission: Submission, plan: Plan, marker: Unfinishe
     if earlier is None:
         return Resumed()
     is_repeated = markers.is_repeated(earlier, submission)
-    can_skip = plan.resume is Resume.SKIP and not markers.draws_more(earlier, submission)
-    takeover = _Takeover(client, submission, plan, earlier, marker, can_skip)
+    can_skip = strategy.resume is Resume.SKIP and not markers.draws_more(earlier, submission)
+    takeover = _Takeover(client, submission, strategy, earlier, marker, can_skip)
     followed = None
     # Getting the folder's lock proves that the earlier run has ended, so no other process reads its jobs.
     with closing(submission.open_writer(resumes=not earlier.has_earlier)) as writer:
@@ -128,7 +130,7 @@ class _Takeover:
 
     client: Client
     submission: Submission
-    plan: Plan
+    strategy: Strategy
     earlier: Unfinished
     marker: Unfinished
     can_skip: bool
@@ -204,7 +206,7 @@ class _Takeover:
         return bool(names) and not any(map(os.path.lexists, names.difference(files.items, files.videos)))
 
     def _as_queued(self, job: Job) -> QueuedJob:
-        if self.plan.videos is not Route.UPLOAD:
+        if self.strategy.videos is not Route.UPLOAD:
             return QueuedJob(job)
         videos = Videos(self.submission.files.videos)
         videos.seconds.update(self.earlier.seconds)

@@ -1,4 +1,4 @@
-"""Carries out a `submit` request: plans it, queues its jobs, waits for them and writes their results."""
+"""Carries out a `submit` request: chooses a strategy, queues its jobs, waits for them and writes their results."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from zoofleet._runs.collecting import await_output, collect, finish_folder
 from zoofleet._runs.disk_estimate import disk_warning
 from zoofleet._runs.interrupts import cancelled_on_interrupt, interruptible
 from zoofleet._runs.models import announce
-from zoofleet._runs.plan import Capabilities, Plan, Resume, make_plan
 from zoofleet._runs.queueing import NotSharedError, QueuedJob, queue_jobs
 from zoofleet._runs.report import Report
 from zoofleet._runs.resuming import Resumed, resume
 from zoofleet._runs.stalled_counting import why_stalled
+from zoofleet._runs.strategy import Capabilities, Resume, Strategy, choose_strategy
 from zoofleet._runs.submission import Request, Submission, prepare
 from zoofleet._runs.tables import in_turn
 from zoofleet._terminal.answers import Answers, print_folder_answers
@@ -76,7 +76,7 @@ class _Runner:
         self._client = client
         self._submission = submission
         self._destination = submission.destination
-        self._plan = self._announced_plan(Capabilities.of(client))
+        self._strategy = self._announced_strategy(Capabilities.of(client))
 
     def detach(self) -> Report:
         """Queue the jobs, and print their names."""
@@ -117,8 +117,8 @@ class _Runner:
     def into_folder(self) -> Report:
         """Run the jobs and write their results to a local folder, resuming an interrupted run if there is one."""
         client, submission, is_temporary = self._client, self._submission, self._cluster.is_temporary
-        marker = markers.describe(client, submission, self._plan)
-        resumed = resume(client, submission, self._plan, marker, is_temporary=is_temporary)
+        marker = markers.describe(client, submission, self._strategy)
+        resumed = resume(client, submission, self._strategy, marker, is_temporary=is_temporary)
         if is_temporary and resumed.followed is None:
             # Cancel kept jobs that no marker refers to, as their folder was deleted or replaced.
             for job in client.list_jobs():
@@ -137,11 +137,11 @@ class _Runner:
             print_folder_answers(self._destination.folder, answers, items, submission.merged_folders)
         return report
 
-    def _announced_plan(self, capabilities: Capabilities) -> Plan:
-        plan = make_plan(self._submission, capabilities)
-        for warning in plan.warnings:
+    def _announced_strategy(self, capabilities: Capabilities) -> Strategy:
+        strategy = choose_strategy(self._submission, capabilities)
+        for warning in strategy.warnings:
             warn(warning)
-        return plan
+        return strategy
 
     def _await_outputs(self, jobs: Sequence[QueuedJob]) -> Report:
         report = self._new_report()
@@ -173,12 +173,12 @@ class _Runner:
         return report
 
     def _queue(self, resumed: Resumed) -> list[QueuedJob]:
-        queue = partial(queue_jobs, self._client, resumed.skipping(self._submission), self._plan, resumed.followed)
+        queue = partial(queue_jobs, self._client, resumed.skipping(self._submission), self._strategy, resumed.followed)
         try:
-            waits = self._plan.resume is Resume.TABLE and not self._submission.detach
+            waits = self._strategy.resume is Resume.TABLE and not self._submission.detach
             return in_turn(self._client, queue) if waits else queue()
         except NotSharedError:
-            self._plan = self._announced_plan(replace(self._plan.cluster, reads_local_files=False))
+            self._strategy = self._announced_strategy(replace(self._strategy.cluster, reads_local_files=False))
         except KeyboardInterrupt:
             stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
             raise
@@ -192,7 +192,7 @@ class _Runner:
         if self._cluster.is_temporary:
             # Outputs store only whole videos, so do not cancel a resumable video job. Keep it, so that its finished
             # segments are not lost.
-            stopped = [each.job for each in jobs if not each.job.of_videos or self._plan.resume is Resume.NEVER]
+            stopped = [each.job for each in jobs if not each.job.of_videos or self._strategy.resume is Resume.NEVER]
             if len(stopped) < len(jobs):
                 self._cluster.keep_jobs()
             handling = cancelled_on_interrupt(self._client, stopped)
@@ -206,7 +206,7 @@ class _Runner:
 
     def suggest_retry(self, report: Report) -> None:
         """Print how to repeat the run so that only the failed or missing items are processed, if that is possible."""
-        if self._plan.resume is not Resume.SKIP or report.kept_earlier:
+        if self._strategy.resume is not Resume.SKIP or report.kept_earlier:
             return
         if report.incomplete:
             notice(

@@ -13,8 +13,8 @@ import numpy as np
 
 from zoofleet._tracking.periods import MICRO, TOLERANCE, PeriodSums
 from zoofleet._tracking.regions import Region, add_counts
-from zoofleet._tracking.runs import Breaks, Integers, Runs, observed, overlapping
 from zoofleet._tracking.selection import Selection
+from zoofleet._tracking.sequences import Breaks, Columns, Integers, observed, overlapping
 from zoofleet._tracking.superseding import Coverage, Tally
 from zoofleet.errors import FailedPreconditionError
 
@@ -49,7 +49,7 @@ class Findings:
     Attributes:
         regions: the lines and zones of each series, by series index.
         items: (hash of the video's key, series index) for each video that has no camera.
-        runs: the stretches of consecutive frames that have counts and a clock time (see `runs.py`).
+        sequences: the sequences of consecutive frames that have counts and a clock time (see `sequences.py`).
         events: the columns `series`, `time`, `kind` and `dwell`.
         with_lost_files: the series that include a video file whose rows are all errors.
     """
@@ -58,8 +58,8 @@ class Findings:
     kinds: Sequence[Kind]
     regions: Mapping[int, set[Region]]
     items: Iterable[tuple[str, int]]
-    runs: Runs
-    events: Runs
+    sequences: Columns
+    events: Columns
     breaks: Breaks
     with_lost_files: set[int]
 
@@ -79,7 +79,7 @@ class _Counted:
     camera: str
     source: int
     spans: Integers
-    events: Runs
+    events: Columns
 
     @property
     def task(self) -> tuple[str, str]:
@@ -118,8 +118,8 @@ class Report:
         Raises:
             FailedPreconditionError: several jobs have counted the same footage, and their order is unknown.
         """
-        runs, sources = _by_series(found.runs, slice(None)), _sources(found)
-        if self._job_times is None and _has_recounts(found, runs, sources):
+        sequences, sources = _by_series(found.sequences, slice(None)), _sources(found)
+        if self._job_times is None and _has_recounts(found, sequences, sources):
             raise FailedPreconditionError(
                 "it is a copy of a table in which several jobs have counted the same footage, and only the table "
                 "records which job is the latest; count the table instead"
@@ -131,17 +131,17 @@ class Report:
             self._regions[each.model, each.task_digest].update(
                 found.regions.get(number, ()), (found.kinds[kind].region for kind in kinds)
             )
-        cameras, groups = _cameras(found, runs, sources), defaultdict(list)
-        for number in runs:
+        cameras, groups = _cameras(found, sequences, sources), defaultdict(list)
+        for number in sequences:
             each = found.series[number]
             regions = frozenset(self._regions[each.model, each.task_digest])
             groups[cameras[number], each.camera, each.model, regions].append(number)
         spans: dict[int, list[list[int]]] = defaultdict(list)
         for (_, camera, _, _), numbers in groups.items():
-            for number, *span in _observed(found, runs, numbers, is_joined=bool(camera)):
+            for number, *span in _observed(found, sequences, numbers, is_joined=bool(camera)):
                 spans[number].append(self._extended(partial(may_have_skipped, camera), *span))
         numbering = np.array([self._kinds.setdefault(kind, len(self._kinds)) for kind in found.kinds], np.int32)
-        for number in runs:
+        for number in sequences:
             own = events.get(number, no_events)
             self._counted.append(
                 _Counted(
@@ -227,14 +227,14 @@ class Report:
         return [start, end]
 
 
-def _has_recounts(found: Findings, runs: Mapping[int, Runs], sources: Sequence[int]) -> bool:
+def _has_recounts(found: Findings, sequences: Mapping[int, Columns], sources: Sequence[int]) -> bool:
     """Return whether two jobs have counted the same footage.
 
-    Tasks are compared in pairs. `overlapping` finds only one partner per run, which could otherwise be a run of a third
-    task.
+    Tasks are compared in pairs. `overlapping` finds only one partner per sequence, which could otherwise be a
+    sequence of a third task.
     """
-    groups: dict[tuple[str, int], dict[tuple[str, str], list[Runs]]] = defaultdict(lambda: defaultdict(list))
-    for number, own in runs.items():
+    groups: dict[tuple[str, int], dict[tuple[str, str], list[Columns]]] = defaultdict(lambda: defaultdict(list))
+    for number, own in sequences.items():
         each = found.series[number]
         groups[each.camera, sources[number]][each.model, each.task_digest].append(own)
     return any(
@@ -245,13 +245,13 @@ def _has_recounts(found: Findings, runs: Mapping[int, Runs], sources: Sequence[i
     )
 
 
-def _cameras(found: Findings, runs: Mapping[int, Runs], sources: Sequence[int]) -> list[str]:
+def _cameras(found: Findings, sequences: Mapping[int, Columns], sources: Sequence[int]) -> list[str]:
     """Return the camera name to show for each series.
 
     Series without a camera are named after their manifests if different manifests cover the same time.
     """
     series = found.series
-    unnamed = [runs[number] for number in runs if not series[number].camera]
+    unnamed = [sequences[number] for number in sequences if not series[number].camera]
     pairs = set(zip(*map(np.ndarray.tolist, overlapping(_joined(unnamed))), strict=True)) if unnamed else ()
     is_shared = any(
         series[one].manifest != series[other].manifest and sources[one] != sources[other] for one, other in pairs
@@ -260,19 +260,19 @@ def _cameras(found: Findings, runs: Mapping[int, Runs], sources: Sequence[int]) 
 
 
 def _observed(
-    found: Findings, runs: Mapping[int, Runs], numbers: Sequence[int], *, is_joined: bool
+    found: Findings, sequences: Mapping[int, Columns], numbers: Sequence[int], *, is_joined: bool
 ) -> Iterator[list[int]]:
     """Yield the continuous time spans, as rows of `observed`, that the series with indices `numbers` cover.
 
     The series are treated as one timeline, unless they overlap each other in time.
     """
-    parts = [runs[number] for number in numbers]
+    parts = [sequences[number] for number in numbers]
     whole, has_lost_files = _joined(parts), not found.with_lost_files.isdisjoint(numbers)
     for some in [whole] if np.array_equal(*overlapping(whole)) else parts:
         yield from observed(some, found.breaks, is_joined=is_joined, has_lost_files=has_lost_files).tolist()
 
 
-def _joined(parts: Sequence[Runs]) -> Runs:
+def _joined(parts: Sequence[Columns]) -> Columns:
     return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
 
@@ -280,7 +280,7 @@ def _seconds(tally: Tally) -> float:
     return float(np.diff(tally.spans).sum()) / MICRO
 
 
-def _by_series(columns: Runs, order: Integers | slice) -> dict[int, Runs]:
+def _by_series(columns: Columns, order: Integers | slice) -> dict[int, Columns]:
     """Split a table of columns into one table per value of its `series` column. `order` must sort the rows by it."""
     columns = {name: values[order] for name, values in columns.items()}
     starts = np.flatnonzero(np.diff(columns["series"], prepend=-1)).tolist()

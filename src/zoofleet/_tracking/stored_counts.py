@@ -19,8 +19,8 @@ from pyarrow import compute as pc
 from zoofleet._tracking.calendars import Calendar
 from zoofleet._tracking.periods import DAY, MAX_INTERVAL, MICRO, PeriodSums, no_clock_time
 from zoofleet._tracking.regions import Region
-from zoofleet._tracking.runs import NO_FRAME, Breaks, Integers, Runs, merged, summaries
 from zoofleet._tracking.selection import EVERYTHING, Selection
+from zoofleet._tracking.sequences import NO_FRAME, Breaks, Columns, Integers, merged, summaries
 from zoofleet._tracking.series import Findings, Kind, Report, Series
 from zoofleet._values.count_history import CountHistory
 from zoofleet._values.recordings import STARTS_EARLY
@@ -120,12 +120,12 @@ def stored_counts(rows: Rows, calendar: Calendar, selection: Selection) -> Count
 
 
 def _has_inner_breaks(found: Findings) -> bool:
-    """Return whether a failed frame or an outage lies inside a stretch of frames that the scan took as continuous.
+    """Return whether a failed frame or an outage lies inside a sequence of frames that the scan took as continuous.
 
-    The rows must then be scanned again, with the known breaks, to split that stretch.
+    The rows must then be scanned again, with the known breaks, to split that sequence.
     """
-    files, breaks = found.runs["file"], found.breaks
-    return bool((breaks.up_to(files, found.runs["first"]) != breaks.up_to(files, found.runs["last"])).any())
+    files, breaks = found.sequences["file"], found.breaks
+    return bool((breaks.up_to(files, found.sequences["first"]) != breaks.up_to(files, found.sequences["last"])).any())
 
 
 def _nothing_found(rows: Rows, calendar: Calendar, selection: Selection) -> FailedPreconditionError:
@@ -165,8 +165,8 @@ class _Scan:
         """The name of each video with an error, by (series index, file hash, whether the error only reports that the
         video overlaps the previous file)."""
         self._checkpointed: set[int] = set()
-        self._runs: list[Runs] = []
-        self._events: list[Runs] = []
+        self._sequences: list[Columns] = []
+        self._events: list[Columns] = []
         self._breaks: list[Integers] = []
         for rows in _blocks(tables):
             try:
@@ -176,19 +176,19 @@ class _Scan:
 
     def findings(self) -> Findings | None:
         """Return the collected data, or None if no frame has both counts and a clock time."""
-        if not self._runs:
+        if not self._sequences:
             return None
-        self._runs = [runs := merged(*self._runs)]
+        self._sequences = [sequences := merged(*self._sequences)]
         failed = np.array([key[:2] for key in self._failures], np.int64).reshape(-1, 2)
         return Findings(
             series=list(self._series),
             regions=self._regions,
             kinds=list(self._kinds),
             items=self._items,
-            runs=runs,
+            sequences=sequences,
             events={name: np.concatenate([each[name] for each in self._events]) for name in self._events[0]},
             breaks=Breaks(*np.concatenate(self._breaks, axis=1)),
-            with_lost_files=set(failed[~np.isin(failed[:, 1], runs["file"]), 0].tolist()),
+            with_lost_files=set(failed[~np.isin(failed[:, 1], sequences["file"]), 0].tolist()),
         )
 
     def examples(self, found: Findings | None) -> dict[str, str]:
@@ -197,10 +197,10 @@ class _Scan:
         files = np.array([file for _, file, _ in self._failures], np.int64)
         matters = np.ones(len(files), np.bool_)
         if found is not None:
-            runs, selection = found.runs, self._selection
-            is_selected = (runs["end"] >= selection.since * MICRO) & (runs["start"] < selection.until * MICRO)
-            matters = np.isin(files, runs["file"][is_selected]) | ~np.isin(files, runs["file"])
-            if (runs["beginnings"][is_selected] > 1).any():
+            sequences, selection = found.sequences, self._selection
+            is_selected = (sequences["end"] >= selection.since * MICRO) & (sequences["start"] < selection.until * MICRO)
+            matters = np.isin(files, sequences["file"][is_selected]) | ~np.isin(files, sequences["file"])
+            if (sequences["beginnings"][is_selected] > 1).any():
                 notes[_SAME_NAME] = ""
         for (_, _, is_overlap), video in compress(self._failures.items(), matters):
             notes.setdefault(_OVERLAP if is_overlap else _FAILED, video)
@@ -247,7 +247,7 @@ class _Scan:
             rows, stretches, frames = rows.filter(is_counted), stretches[is_counted], frames[is_counted]
         times = _numbers(_column(rows, "time").cast(pa.int64()))
         keys = {"series": series, "file": files, "copy": hashes["_key"]}
-        self._add_runs(rows, keys, stretches, frames, times, texts["video"])
+        self._add_sequences(rows, keys, stretches, frames, times, texts["video"])
         self._add_regions(rows, series[stretches])
         self._add_events(rows["events"], series, stretches, times)
 
@@ -276,10 +276,10 @@ class _Scan:
         self._items.update(zip((key[:-_MODEL_DIGITS] for key in keys), numbers[is_unnamed].tolist(), strict=True))
         return numbers
 
-    def _add_runs(
-        self, rows: pa.Table, keys: Runs, stretches: Integers, frames: Integers, times: Integers, videos: pa.Array
+    def _add_sequences(
+        self, rows: pa.Table, keys: Columns, stretches: Integers, frames: Integers, times: Integers, videos: pa.Array
     ) -> None:
-        """Aggregate rows into runs (stretches of consecutive frames), and append those to `_runs`.
+        """Aggregate rows into sequences of consecutive frames, and append those to `_sequences`.
 
         `stretches` maps each row to its index in `keys` and `videos`.
         """
@@ -299,13 +299,13 @@ class _Scan:
             "states_gap": _is_set(rows, "gap_seconds"),
             "length": lengths,
         }
-        runs = {name: each[stretches[starts]] for name, each in keys.items()}
-        runs |= {"copy": runs["copy"] ^ origins[starts], "piece": pieces[starts], "hour": hours[starts]}
-        self._runs.append(runs | summaries(values, starts))
+        sequences = {name: each[stretches[starts]] for name, each in keys.items()}
+        sequences |= {"copy": sequences["copy"] ^ origins[starts], "piece": pieces[starts], "hour": hours[starts]}
+        self._sequences.append(sequences | summaries(values, starts))
         if len(starts) > len(frames) // 2:  # unsorted rows would otherwise use memory for every frame
-            self._runs[-1] = merged(self._runs[-1])
-            if sum(len(each["file"]) for each in self._runs) > 2 * len(self._runs[0]["file"]) + _BLOCK_ROWS:
-                self._runs = [merged(*self._runs)]
+            self._sequences[-1] = merged(self._sequences[-1])
+            if sum(len(each["file"]) for each in self._sequences) > 2 * len(self._sequences[0]["file"]) + _BLOCK_ROWS:
+                self._sequences = [merged(*self._sequences)]
         days, places = np.unique(times[starts] // (DAY * MICRO), return_index=True)
         for day, video in zip(days.tolist(), videos.take(stretches[starts[places]]).to_pylist(), strict=True):
             self.videos.setdefault(day, video)

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from zoofleet._tracking.periods import TOLERANCE
-from zoofleet._tracking.runs import Integers
+from zoofleet._tracking.sequences import Integers
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from zoofleet.errors import InvalidMediaError
 from zoofleet.v1 import video_ranges_pb2, vision_pb2
 
 if TYPE_CHECKING:
-    from zoofleet._media.video.cutting import Run, VideoIndex
+    from zoofleet._media.video.cutting import SegmentBounds, VideoIndex
     from zoofleet._media.video.segments import EncodedPacket
 
 __all__ = ["SegmentedVideo"]
@@ -87,8 +87,8 @@ class SegmentedVideo:
         self._placement = placement
         self._samplings = [_Sampling(task, index, self._frames, placement or vision_pb2.Placement()) for task in tasks]
         self.taken = np.unique(np.concatenate([sampling.frames for sampling in self._samplings]))
-        self._most_frames = _most(index, tasks, most_frames)
-        is_default = _most(index, tasks, 2 * most_frames) == 2 * most_frames == 2 * SEGMENT_FRAMES
+        self._most_frames = _max_segment_frames(index, tasks, most_frames)
+        is_default = _max_segment_frames(index, tasks, 2 * most_frames) == 2 * most_frames == 2 * SEGMENT_FRAMES
         self._is_flexible = is_default and not index.legacy
         self.seconds = float(index.seconds[self._frames[-1]] - index.seconds[self._frames[0]]) if self._frames else 0.0
         self.is_empty = not len(self.taken)
@@ -112,32 +112,32 @@ class SegmentedVideo:
         Raises:
             InvalidMediaError: the file has changed, and lacks some of the packets.
         """
-        from zoofleet._media.video.cutting import Run, cut
+        from zoofleet._media.video.cutting import SegmentBounds, cut
 
         if not self._frames:
             if not first_frame:
                 end = self._frames.stop
-                yield self._item(Run(end, end, end, 0, 0), [])
+                yield self._item(SegmentBounds(end, end, end, 0, 0), [])
             return
-        runs = (run for run in self._runs() if run.start >= first_frame)
-        for run, packets in cut(file, self._index, runs, on_packet):
-            yield self._item(run, packets)
+        remaining = (bounds for bounds in self._bounds() if bounds.start >= first_frame)
+        for bounds, packets in cut(file, self._index, remaining, on_packet):
+            yield self._item(bounds, packets)
 
     def outlines(self) -> Iterator[video_ranges_pb2.SpanSegment]:
         """Yield the segments in the time range, with the file location of their packets instead of the packet data."""
         offsets = self._index.offsets
-        for run in self._runs():
+        for bounds in self._bounds():
             yield video_ranges_pb2.SpanSegment(
-                item=self._item(run, None),
-                first_packet=run.first_packet,
-                packet_bytes=int(offsets[run.end_packet] - offsets[run.first_packet]),
-                seek_point=self._index.seek_points.get(run.first_packet),
+                item=self._item(bounds, None),
+                first_packet=bounds.first_packet,
+                packet_bytes=int(offsets[bounds.end_packet] - offsets[bounds.first_packet]),
+                seek_point=self._index.seek_points.get(bounds.first_packet),
             )
 
-    def _runs(self) -> Iterator[Run]:
-        from zoofleet._media.video.cutting import runs_of
+    def _bounds(self) -> Iterator[SegmentBounds]:
+        from zoofleet._media.video.cutting import segment_bounds
 
-        return runs_of(
+        return segment_bounds(
             self._index,
             self._frames,
             self._limits_of,
@@ -164,10 +164,10 @@ class SegmentedVideo:
             limit = min(once, start + _MAX_FRAMES)
         return limit, min(twice, start + _MAX_FRAMES)
 
-    def _item(self, run: Run, packets: Sequence[EncodedPacket] | None) -> vision_pb2.Item:
-        index, segment = self._index, _segment(self._index, run, self._samplings)
-        is_first, is_last = run.start <= self._frames.start, run.end == self._frames.stop
-        for position in range(run.first_packet, run.end_packet):
+    def _item(self, bounds: SegmentBounds, packets: Sequence[EncodedPacket] | None) -> vision_pb2.Item:
+        index, segment = self._index, _segment(self._index, bounds, self._samplings)
+        is_first, is_last = bounds.start <= self._frames.start, bounds.end == self._frames.stop
+        for position in range(bounds.first_packet, bounds.end_packet):
             segment.packets.add(is_key=position in self._keys)
         if packets is not None:
             _add_packets(segment, packets, only_needed=not index.legacy)
@@ -182,7 +182,7 @@ class SegmentedVideo:
                 )
         if damage is not None and is_last:
             segment.error.CopyFrom(to_status(InvalidMediaError(damage)))
-        return segment_item(self._name, 0 if is_first else run.start, len(index) if is_last else run.end, segment)
+        return segment_item(self._name, 0 if is_first else bounds.start, len(index) if is_last else bounds.end, segment)
 
 
 def _add_packets(segment: vision_pb2.VideoSegment, packets: Sequence[EncodedPacket], *, only_needed: bool) -> None:
@@ -190,13 +190,13 @@ def _add_packets(segment: vision_pb2.VideoSegment, packets: Sequence[EncodedPack
 
     With `only_needed`, copy only the packets needed to decode the sampled frames.
     """
-    runs = [each for taken in segment.taken for each in needed_packets(segment, taken.frames)]
-    for position in set().union(*runs) if only_needed else range(len(packets)):
+    ranges = [each for taken in segment.taken for each in needed_packets(segment, taken.frames)]
+    for position in set().union(*ranges) if only_needed else range(len(packets)):
         packet = packets[position]
         segment.packets[position].MergeFrom(vision_pb2.VideoPacket(data=packet.data, pts=packet.pts, dts=packet.dts))
 
 
-def _most(index: VideoIndex, tasks: Iterable[vision_pb2.Task], most_frames: int) -> int:
+def _max_segment_frames(index: VideoIndex, tasks: Iterable[vision_pb2.Task], most_frames: int) -> int:
     """Return `most_frames`, reduced if necessary so that a segment's flows or tensors fit into one result."""
     for task in tasks:
         kind, options = kind_of(ModelName.parse(task.model)), task.estimate_flow
@@ -259,18 +259,18 @@ class _Sampling:
         return int(self.frames[begin]) if begin < earlier else start
 
 
-def _segment(index: VideoIndex, run: Run, samplings: Iterable[_Sampling]) -> vision_pb2.VideoSegment:
-    """Return the `VideoSegment` message for the frames of `run`, with each task's sampled frames but no packets."""
+def _segment(index: VideoIndex, bounds: SegmentBounds, samplings: Iterable[_Sampling]) -> vision_pb2.VideoSegment:
+    """Return the `VideoSegment` message for the frames of `bounds`, with each task's sampled frames but no packets."""
     segment = vision_pb2.VideoSegment(
         codec=vision_pb2.VideoCodec(**asdict(index.codec)),
-        frame_packets=(index.packets[run.context : run.end] - run.first_packet).tolist(),
-        frame_seconds=index.seconds[run.context : run.end].tolist(),
-        first_frame=run.context,
-        context_count=run.start - run.context,
+        frame_packets=(index.packets[bounds.context : bounds.end] - bounds.first_packet).tolist(),
+        frame_seconds=index.seconds[bounds.context : bounds.end].tolist(),
+        first_frame=bounds.context,
+        context_count=bounds.start - bounds.context,
     )
     for sampling in samplings:
         if all(taken.options != sampling.options for taken in segment.taken):
-            first, end = np.searchsorted(sampling.frames, (run.context, run.end)).tolist()
-            frames: npt.NDArray[np.int64] = sampling.frames[first:end] - run.context
+            first, end = np.searchsorted(sampling.frames, (bounds.context, bounds.end)).tolist()
+            frames: npt.NDArray[np.int64] = sampling.frames[first:end] - bounds.context
             segment.taken.add(options=sampling.options, earlier_count=first, frames=frames.tolist())
     return segment

@@ -10,7 +10,7 @@ from zoofleet.v1 import vision_pb2
 
 __all__ = ["add_packets", "needed_packets"]
 
-_LEAST_GAP: Final = 8
+_MAX_DECODED_GAP: Final = 8
 """Gaps of at most this many packets are decoded rather than skipped, because restarting a decoder costs as much.
 
 Do not increase it: workers would then decode packets that earlier releases omit from the segments that they send.
@@ -33,13 +33,13 @@ def needed_packets(segment: vision_pb2.VideoSegment, taken: Iterable[int]) -> li
         if group and place < places.get(keys[group], place + 1):
             group -= 1  # a frame shown before its key frame also needs the previous group of pictures
         wanted.append((keys[group], packet + 1))
-    runs: list[range] = []
+    ranges: list[range] = []
     for start, stop in sorted(wanted):
-        if runs and start <= runs[-1].stop + _LEAST_GAP:
-            runs[-1] = range(runs[-1].start, max(runs[-1].stop, stop))
+        if ranges and start <= ranges[-1].stop + _MAX_DECODED_GAP:
+            ranges[-1] = range(ranges[-1].start, max(ranges[-1].stop, stop))
         else:
-            runs.append(range(start, stop))
-    return runs
+            ranges.append(range(start, stop))
+    return ranges
 
 
 def add_packets(outline: vision_pb2.VideoSegment, packets: bytes) -> None:
@@ -49,6 +49,6 @@ def add_packets(outline: vision_pb2.VideoSegment, packets: bytes) -> None:
     data.
     """
     given = vision_pb2.VideoSegment.FromString(packets).packets
-    runs = [each for taken in outline.taken for each in needed_packets(outline, taken.frames)]
-    for position in set().union(*runs):
+    ranges = [each for taken in outline.taken for each in needed_packets(outline, taken.frames)]
+    for position in set().union(*ranges):
         outline.packets[position].MergeFrom(given[position])

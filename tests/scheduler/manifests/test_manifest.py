@@ -209,7 +209,7 @@ def test_a_quotation_mark_that_is_not_closed_takes_no_other_lines(shelf: Shelf) 
 
 def test_ids_that_were_used_before(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manifest, "_BLOCK_ITEMS", 16)
-    monkeypatch.setattr(manifest._Ids, "_RUN", 64)
+    monkeypatch.setattr(manifest._Ids, "_MAX_MERGED", 64)
     dice = random.Random(7)
     names = [f"{dice.randrange(700)}.jpg" for _ in range(1_000)]
     first: dict[str, int] = {}

@@ -31,7 +31,7 @@ from zoofleet import (
     errors,
     read_output,
 )
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.log import read_entries
 from zoofleet._storage.storage import Storage
 from zoofleet.scheduler.outputs.checks import check_output
@@ -54,7 +54,7 @@ def by_name(*names):
 
 
 def empty_table(path):
-    table = Table(Folder(Storage([path.as_uri()]), path.as_uri()), Layout())
+    table = Table(Folder(Storage([path.as_uri()]), path.as_uri()), RecordSpec())
     table.ensure()
     return table
 

@@ -19,7 +19,7 @@ from tests.support.scheduler.tables import answers_in, answers_to, run, table_at
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Item, Task, read_output
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.data_files import key_of
 from zoofleet._storage.storage import Storage
 from zoofleet.scheduler.outputs.delta.table import Table
@@ -71,7 +71,7 @@ async def test_schedulers_that_are_killed_in_turn_leave_one_row_per_item(cluster
 
 async def test_replacing_scattered_embeddings_takes_bounded_memory(cluster, tmp_path):
     count, uri = int(os.environ.get("ZOOFLEET_TABLE_ROWS", "4000")), (tmp_path / "table").as_uri()
-    table = Table(Folder(Storage([uri]), uri), Layout())
+    table = Table(Folder(Storage([uri]), uri), RecordSpec())
     table.ensure()
     files, rng, size = [], np.random.default_rng(0), 4000
     for first in range(0, count, size):

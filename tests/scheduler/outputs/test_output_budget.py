@@ -12,7 +12,7 @@ from pyarrow import parquet
 
 from zoofleet._inputs.reading.budget import Account, MemoryBudget
 from zoofleet._inputs.reading.guard import WITHIN_BUDGET
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.log import read_snapshot
 from zoofleet._outputs.updates.earlier_outputs import read_output
 from zoofleet._storage.storage import Storage
@@ -38,7 +38,7 @@ def limited():
 
 @pytest.fixture
 def table(tmp_path):
-    table = Table(Folder(Storage([tmp_path.as_uri()]), tmp_path.as_uri()), Layout())
+    table = Table(Folder(Storage([tmp_path.as_uri()]), tmp_path.as_uri()), RecordSpec())
     table.ensure()
     rows = pa.RecordBatch.from_pylist([{"item": "a", "model": "m", "_key": "a" * 32}], table.schema)
     table.commit("a", lambda _, change: change.added.append(table.write_file([rows], "part")))

@@ -23,7 +23,7 @@ from tests.support.waiting import until
 
 from zoofleet._media.flows import decode_flo
 from zoofleet._media.rle import encode
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.image_ids import ImageIds
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._tracking.frames_in_order import FramesInOrder
@@ -199,8 +199,8 @@ def test_coco_has_the_users_category_ids_and_the_crops(of_frames: bool) -> None:
     task = vision_pb2.Task(model="m@random", category_ids=[-1, 0, 40], detect={})
     results = [segment("a.mp4", 0, 1, found) if of_frames else result("a.jpg", found).SerializeToString()]
     frames = FramesInOrder([task], only_tracked=True) if of_frames else None
-    layout = Layout([task], of_frames=of_frames)
-    part = encode_part(Output.FORMAT_COCO, 0, 0, results, print, frames, last=True, layout=layout)
+    record_spec = RecordSpec([task], of_frames=of_frames)
+    part = encode_part(Output.FORMAT_COCO, 0, 0, results, print, frames, last=True, record_spec=record_spec)
     content = json.loads(part.files[0].data)
     rows = content["annotations"] if of_frames else content
     assert [row["category_id"] for row in rows] == [40, 0]

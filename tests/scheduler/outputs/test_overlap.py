@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from tests.support.scheduler.job_records import TASK, job_record
 
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.data_files import table_batches
 from zoofleet._storage.storage import Storage
 from zoofleet._wire.names import job_name
@@ -25,7 +25,7 @@ def write(folder, job, parts, after_part=lambda: None):
         target = JobTable(Folder(storage, folder.as_uri()), job, Counts())
         if not entries:
             target.table.ensure()
-        batches = table_batches(records, Layout.of_job(job.spec), job_name(job.job_id), job.spec.manifest_uri)
+        batches = table_batches(records, RecordSpec.of_job(job.spec), job_name(job.job_id), job.spec.manifest_uri)
         entries.append(target.add_file(entries, target.table.write_file(batches, f"part-{job.job_id}")))
         after_part()
     notes = target.finish(entries, None, storage).notes

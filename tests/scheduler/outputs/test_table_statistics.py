@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.footage_files import FootageFiles
 from zoofleet._outputs.delta.log import Snapshot
 from zoofleet._storage.storage import Storage
@@ -84,7 +84,9 @@ def data_files(path):
 @pytest.fixture
 def table(tmp_path):
     task = {"model": "m", "detect": {}, "video": {"track": True, "recording": RECORDING}}
-    table = Table(Folder(Storage([tmp_path.as_uri()]), tmp_path.as_uri()), Layout.of_job(jobs_pb2.Job(tasks=[task])))
+    table = Table(
+        Folder(Storage([tmp_path.as_uri()]), tmp_path.as_uri()), RecordSpec.of_job(jobs_pb2.Job(tasks=[task]))
+    )
     table.ensure()
     return table
 
@@ -100,7 +102,7 @@ def test_other_engines_skip_files_by_camera_and_time(table, tmp_path):
 
 
 def test_a_table_without_recordings_keeps_the_default_statistics(tmp_path):
-    Table(Folder(Storage([tmp_path.as_uri()]), tmp_path.as_uri()), Layout()).ensure()
+    Table(Folder(Storage([tmp_path.as_uri()]), tmp_path.as_uri()), RecordSpec()).ensure()
     assert PROPERTY not in DeltaTable(tmp_path).metadata().configuration
 
 

@@ -14,7 +14,7 @@ from tests.support.client.cli import zoofleet
 from tests.support.scheduler.recorded_streams import MODEL, SOURCE, TASK, Scene, add, cross
 
 from zoofleet import AsyncClient, CountEvent, Detect, OutputFormat, StreamPictures, StreamRecord, VideoTask, Zone
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.records import stream_rows
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._tracking.tracking import TrackedTask
@@ -87,7 +87,7 @@ async def test_each_of_many_events_has_its_own_box_in_records_files_and_webhooks
     records = [streams_pb2.StreamRecord.FromString(entry.data) for entry in entries]
     assert not any(record.frame.snapshots for record in records)
     rows = [row for record in records for row in stream_rows(StreamRecord.from_proto(record))]
-    (data,) = FORMATS[OutputFormat.PARQUET.value].encode(iter(rows), Layout(of_camera=True)).values()
+    (data,) = FORMATS[OutputFormat.PARQUET.value].encode(iter(rows), RecordSpec(of_camera=True)).values()
     for written in (rows, parquet.read_table(io.BytesIO(data)).to_pylist()):
         assert [event["picture"] for row in written for event in row["events"]] == ids
 

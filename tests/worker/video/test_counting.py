@@ -33,7 +33,7 @@ from zoofleet import (
     ZoneCount,
 )
 from zoofleet._client.video_segments import SegmentItems, video_tasks
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.parquet import Parquet
 from zoofleet._outputs.records import record_of
 from zoofleet._tracking.checkpoints import places_in
@@ -331,7 +331,7 @@ def test_counts_are_in_records_and_parquet():
     results = follow(tracked(DOOR, LOWER), [path((300, 450), (300, 550), (300, 450), speed=4)])
     assert all(Counts.from_proto(each.outcome.to_proto().counts) == each.outcome.counts for each in results)
     records = [record_of(result) for result in results]
-    rows = parquet.read_table(io.BytesIO(*Parquet().encode(records, Layout()).values())).to_pylist()
+    rows = parquet.read_table(io.BytesIO(*Parquet().encode(records, RecordSpec()).values())).to_pylist()
     for row, record in zip(rows, json.loads(json.dumps(records)), strict=True):
         assert [row[key] for key in ("events", "lines", "zones")] == [
             record[key] for key in ("events", "lines", "zones")

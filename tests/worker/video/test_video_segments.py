@@ -21,7 +21,7 @@ from tests.support.worker.videos import assert_same, drawn_video
 
 from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, FrameResults, Segment, Videos, VideoTask
 from zoofleet._client.video_segments import SegmentItems, video_tasks
-from zoofleet._media.video.cutting import cut, read_index, runs_of
+from zoofleet._media.video.cutting import cut, read_index, segment_bounds
 from zoofleet._media.video.segments import decode, is_predictable
 from zoofleet._media.video.sparse_reader import SparseReader
 from zoofleet._media.video.videos import Frame, VideoReader
@@ -95,7 +95,9 @@ def test_segments_have_the_frames_of_the_whole(make: Callable[[], bytes]) -> Non
     codec = index.codec
     assert index.damage == damage
     found = []
-    for run, packets in cut(file, index, runs_of(index, range(len(index)), nine, lambda start: max(start - 3, 0))):
+    for run, packets in cut(
+        file, index, segment_bounds(index, range(len(index)), nine, lambda start: max(start - 3, 0))
+    ):
         assert run.end - run.start <= 9
         places = {packet - run.first_packet: place for place, packet in enumerate(index.packets.tolist())}
         for packet, source in decode(index.codec, packets, 10**6):
@@ -177,7 +179,7 @@ def test_all_frames_around_a_hole_are_there_and_the_damage_is_told() -> None:
     file = io.BytesIO(bytes(data))
     index = read_index(file)
     assert index.damage is not None and "truncated or damaged after 13 frames" in index.damage
-    runs = [run for run, _ in cut(file, index, runs_of(index, range(len(index)), nine, lambda start: start))]
+    runs = [run for run, _ in cut(file, index, segment_bounds(index, range(len(index)), nine, lambda start: start))]
     assert f"{runs[-1].end} could be decoded" in index.damage and runs[-1].end > 13
 
 

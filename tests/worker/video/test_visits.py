@@ -7,7 +7,7 @@ import pytest
 from pyarrow import parquet
 
 from zoofleet import CountEvent, Detect, Line, Result, VideoTask, Zone, read_output
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.parquet import Parquet
 from zoofleet._outputs.records import record_of
 from zoofleet._outputs.table_records import table_records
@@ -277,7 +277,7 @@ def test_lost_exits_are_marked_in_every_format(tmp_path):
     (tmp_path / "part-00000.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in records))
     tasks = [vision_pb2.Task(detect={}, video=options())]
     new, old = (
-        parquet.read_table(io.BytesIO(*Parquet().encode(records, Layout(tasks, level=level)).values()))
+        parquet.read_table(io.BytesIO(*Parquet().encode(records, RecordSpec(tasks, level=level)).values()))
         for level in (8, 7)
     )
     assert new.drop_columns("events_lost") == old

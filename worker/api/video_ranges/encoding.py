@@ -11,7 +11,7 @@ from google.rpc import status_pb2
 
 from zoofleet._inputs.ranges import pack_results
 from zoofleet._inputs.staged import short_status
-from zoofleet._outputs.base import Layout, Record
+from zoofleet._outputs.base import Record, RecordSpec
 from zoofleet._outputs.delta.log import CHECKPOINT
 from zoofleet._outputs.parts import File, Row, rows_of_frame, with_files
 from zoofleet._outputs.registry import FORMATS
@@ -65,14 +65,16 @@ class SpanEncoder:
         records = with_files(
             self._rows(results), lambda at: f"{self._stage}-{at}", files.append, of_table=self._is_table
         )
-        layout = Layout.of_job(job)
+        record_spec = RecordSpec.of_job(job)
         if self._is_table:
             from zoofleet._outputs.delta.data_files import encode_data_file, table_batches, table_schema
 
-            batches = table_batches(chain(records, self._tombstones()), layout, job.name, uri_name(job.manifest_uri))
-            step.part, step.video.row_count = encode_data_file(batches, table_schema(layout))
+            batches = table_batches(
+                chain(records, self._tombstones()), record_spec, job.name, uri_name(job.manifest_uri)
+            )
+            step.part, step.video.row_count = encode_data_file(batches, table_schema(record_spec))
         else:
-            (step.part,) = FORMATS[job.output.format].encode(records, layout).values()
+            (step.part,) = FORMATS[job.output.format].encode(records, record_spec).values()
         step.sha256 = hashlib.sha256(step.part).hexdigest()
         step.files.update({file.name: file.data for file in files})
         last = map(vision_pb2.Result.FromString, results[-len(job.tasks) :])

@@ -11,11 +11,11 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, BinaryIO, Final, cast
 
+from zoofleet._inputs.formats.batches import Fields, RowBatch, rows_of, to_batches
 from zoofleet._inputs.formats.choices import ChoiceError, Choices
 from zoofleet._inputs.formats.json_files import looks_like_json, read_json, settle_types
 from zoofleet._inputs.formats.parquet import read_parquet
 from zoofleet._inputs.formats.rows import Entries, FormatError, Row, to_row, with_columns
-from zoofleet._inputs.formats.runs import Fields, RowRun, rows_of, to_runs
 from zoofleet._inputs.formats.table_rows import TableRows, partitions_of, table_root
 from zoofleet._inputs.formats.tables import looks_like_table, read_table
 from zoofleet._inputs.formats.text import decode, parse_lines
@@ -28,7 +28,7 @@ from zoofleet.errors import InvalidArgumentError
 if TYPE_CHECKING:
     from zoofleet._storage.storage import Storage
 
-__all__ = ["Row", "is_list", "is_listing", "is_shard", "is_tar", "location", "read_rows", "read_runs", "shortened"]
+__all__ = ["Row", "is_list", "is_listing", "is_shard", "is_tar", "location", "read_batches", "read_rows", "shortened"]
 
 _JSON_SUFFIXES: Final = (".json", ".jsonl", ".ndjson")
 _TABLE_SUFFIXES: Final = (".csv", ".tsv")
@@ -83,11 +83,11 @@ def read_rows(
     if is_listing(uri):
         yield from (to_row(line, file, "") for line, file in enumerate(storage.list(uri, after), start + 1))
     else:
-        yield from rows_of(read_runs(storage, uri, choices))
+        yield from rows_of(read_batches(storage, uri, choices))
 
 
-def read_runs(storage: Storage, uri: str, choices: Choices | None) -> Iterator[Row | RowRun]:
-    """Read a manifest file like `read_rows`, but batch rows that have only an id and one URI into `RowRun`s."""
+def read_batches(storage: Storage, uri: str, choices: Choices | None) -> Iterator[Row | RowBatch]:
+    """Read a manifest file like `read_rows`, but group rows that have only an id and one URI into batches."""
     folder, _, name = _path(uri).rpartition("/")
     suffix = posixpath.splitext(name.lower().removesuffix(".gz"))[1]
     choices = choices or Choices()
@@ -100,26 +100,26 @@ def read_runs(storage: Storage, uri: str, choices: Choices | None) -> Iterator[R
         try:
             entries = _entries(storage, uri, file, suffix, choices)
             choices.require_none("a list of items", suffix=True)
-            runs: Iterator[Row | RowRun]
+            batches: Iterator[Row | RowBatch]
             if choices.columns:
-                runs = (with_columns(to_row(line, value, f"{folder}/"), value, choices) for line, value in entries)
+                batches = (with_columns(to_row(line, value, f"{folder}/"), value, choices) for line, value in entries)
             else:
-                runs = to_runs(entries, f"{folder}/")
-            for run in runs:
-                if SIGNATURE_WARNING not in choices.warnings and _has_signed_ids(run):
+                batches = to_batches(entries, f"{folder}/")
+            for batch in batches:
+                if SIGNATURE_WARNING not in choices.warnings and _has_signed_ids(batch):
                     choices.warn(SIGNATURE_WARNING)
-                yield run
+                yield batch
         except (EOFError, OSError, zlib.error, FormatError, ChoiceError) as error:
             kind = ChoiceError if isinstance(error, ChoiceError) else InvalidArgumentError
             raise kind(f"manifest {shown(uri)}: {redacted(str(error))}") from None
 
 
-def _has_signed_ids(run: Row | RowRun) -> bool:
-    ids = run.ids if isinstance(run, RowRun) else [run.item_id] * len(run.uris)
+def _has_signed_ids(batch: Row | RowBatch) -> bool:
+    ids = batch.ids if isinstance(batch, RowBatch) else [batch.item_id] * len(batch.uris)
     # Most lists are ruled out by substrings, which is much faster than checking each row.
     names = "".join(ids)
-    text = "".join(run.uris).lower() if "?" in names or "~" in names else ""
-    return any(word in text for word in _SIGNATURE_WORDS) and any(map(is_named_by_signature, run.uris, ids))
+    text = "".join(batch.uris).lower() if "?" in names or "~" in names else ""
+    return any(word in text for word in _SIGNATURE_WORDS) and any(map(is_named_by_signature, batch.uris, ids))
 
 
 def _entries(storage: Storage, uri: str, file: BinaryIO, suffix: str, choices: Choices) -> Entries:

@@ -11,10 +11,10 @@ from typing import Final
 
 import orjson
 
+from zoofleet._inputs.formats.batches import Fields
 from zoofleet._inputs.formats.choices import ChoiceError, Choices, common_type, listed, type_of
 from zoofleet._inputs.formats.columns import positions
 from zoofleet._inputs.formats.rows import Entries, FormatError, short
-from zoofleet._inputs.formats.runs import Fields
 from zoofleet._inputs.formats.table_rows import Partitions
 from zoofleet._inputs.formats.text import MAX_LINE, parse_lines
 
@@ -51,7 +51,7 @@ def read_json(
     if _is_document(head.strip(), prefer_lines=prefer_lines):
         return enumerate(map(fields, _Document(blocks).values(choices.image_column)), 1)
     return parse_lines(
-        blocks, partial(_parse_line, fields), lambda texts: None if choices.is_set else _parse_run(texts)
+        blocks, partial(_parse_line, fields), lambda texts: None if choices.is_set else _parse_batch(texts)
     )
 
 
@@ -104,7 +104,7 @@ def _parse_line(fields: Callable[[object], object], text: str) -> object:
     return fields(value)
 
 
-def _parse_run(texts: Sequence[str]) -> Fields | None:
+def _parse_batch(texts: Sequence[str]) -> Fields | None:
     """Parse many lines at once if all are flat objects with the same keys and no empty value; else return None."""
     text = ",\n".join(texts)
     # If every line starts with its only `{`, and the counts match below, each array element is exactly one line.

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import BinaryIO
 
+from zoofleet._inputs.formats.batches import BATCH_ROWS, Fields
 from zoofleet._inputs.formats.choices import Choices, field_positions
 from zoofleet._inputs.formats.columns import EXPECTED
 from zoofleet._inputs.formats.embedded import image_column, passed_columns, uri_names
 from zoofleet._inputs.formats.rows import Entries, FormatError, short
-from zoofleet._inputs.formats.runs import RUN_ROWS, Fields
 from zoofleet._inputs.reading.parquet_file import ParquetFile, UnreadableError
 from zoofleet.errors import DataLossError, InvalidArgumentError, ZoofleetError
 
@@ -48,9 +48,9 @@ def read_parquet(file: BinaryIO, choices: Choices, opened: Callable[[BinaryIO], 
         if passed:
             keys, columns = [*keys, "columns"], [*columns[: len(keys)], list(zip(*columns[len(keys) :], strict=True))]
         if not passed and isinstance(columns[keys.index("uri")][0], str):
-            for at in range(0, end - start, RUN_ROWS):
-                run = (column[at : at + RUN_ROWS] for column in columns)
-                yield start + at + 1, Fields(dict(zip(keys, run, strict=True)))
+            for at in range(0, end - start, BATCH_ROWS):
+                batch = (column[at : at + BATCH_ROWS] for column in columns)
+                yield start + at + 1, Fields(dict(zip(keys, batch, strict=True)))
         elif len(keys) == 1 and None not in columns[0]:
             yield from enumerate(columns[0], start + 1)
         else:

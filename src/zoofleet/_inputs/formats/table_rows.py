@@ -132,8 +132,8 @@ class TableRows(ParquetFile):
                 yield Rows(first, end, columns)
                 continue
             at = 0
-            for is_deleted, run in groupby(self._deleted[first:end].tolist()):
-                begin, at = at, at + len(list(run))
+            for is_deleted, group in groupby(self._deleted[first:end].tolist()):
+                begin, at = at, at + len(list(group))
                 if not is_deleted:
                     yield Rows(first + begin, first + at, [values[begin:at] for values in columns])
 

@@ -10,10 +10,10 @@ from itertools import chain, islice, repeat
 from operator import itemgetter
 from typing import Final, NamedTuple
 
+from zoofleet._inputs.formats.batches import Fields
 from zoofleet._inputs.formats.choices import Choices, field_positions, position_of
 from zoofleet._inputs.formats.columns import EXPECTED, match_columns, normalized
 from zoofleet._inputs.formats.rows import Entries, FormatError, short
-from zoofleet._inputs.formats.runs import Fields
 from zoofleet._inputs.formats.table_rows import Partitions, lacking
 from zoofleet._inputs.formats.text import MAX_LINE, split_lines
 
@@ -45,15 +45,15 @@ class _Header(NamedTuple):
 
 
 class _Lines(Iterator[_Line]):
-    """An iterator of numbered lines. `runs` yields them in batches; lines in `unread` are returned first."""
+    """An iterator of numbered lines. `batches` yields lists of them; lines in `unread` are returned first."""
 
     def __init__(self, blocks: Iterable[str]) -> None:
-        self.runs = split_lines(blocks)
+        self.batches = split_lines(blocks)
         self.unread: deque[_Line] = deque()
 
     def __next__(self) -> _Line:
         if not self.unread:
-            first, lines = next(self.runs)
+            first, lines = next(self.batches)
             self.unread.extend(enumerate(lines, first))
         return self.unread.popleft()
 
@@ -160,14 +160,14 @@ class _Table:
     def entries(self) -> Entries:
         """Yield each record that is not blank or a repetition of the header."""
         yield from self._unread_entries()
-        for first, lines in self._lines.runs:
-            if fields := self._parse_run(lines):
+        for first, lines in self._lines.batches:
+            if fields := self._parse_batch(lines):
                 yield first, fields
             else:
                 self._lines.unread.extend(enumerate(lines, first))
                 yield from self._unread_entries()
 
-    def _parse_run(self, lines: Sequence[str]) -> Fields | None:
+    def _parse_batch(self, lines: Sequence[str]) -> Fields | None:
         """Parse many lines at once if each is one record with a URI and the header's width; else return None."""
         if self._passed or self._delimiter not in ",;\t|" or len(text := "".join(lines)) > MAX_LINE:
             return None

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import compress
 from typing import BinaryIO, Final
 
+from zoofleet._inputs.formats.batches import BATCH_ROWS, Fields
 from zoofleet._inputs.formats.rows import Entries, FormatError, short
-from zoofleet._inputs.formats.runs import RUN_ROWS, Fields
 from zoofleet._storage.calls import progress
 
 MAX_LINE: Final = 1024 * 1024
@@ -112,7 +112,7 @@ def split_lines(blocks: Iterable[str]) -> Iterator[tuple[int, list[str]]]:
         *lines, last = block.replace("\ufeff", "").replace("\x1a", "").split("\n")
         if lines:
             lines[0] = rest + lines[0]
-            yield from ((number + at, lines[at : at + RUN_ROWS]) for at in range(0, len(lines), RUN_ROWS))
+            yield from ((number + at, lines[at : at + BATCH_ROWS]) for at in range(0, len(lines), BATCH_ROWS))
             number += len(lines)
             rest = ""
         rest = (rest + last)[: MAX_LINE + 1]
@@ -120,12 +120,12 @@ def split_lines(blocks: Iterable[str]) -> Iterator[tuple[int, list[str]]]:
 
 
 def parse_lines(
-    blocks: Iterable[str], parse: Callable[[str], object], parse_run: Callable[[list[str]], Fields | None]
+    blocks: Iterable[str], parse: Callable[[str], object], parse_batch: Callable[[list[str]], Fields | None]
 ) -> Entries:
-    """Parse each non-blank line with `parse`. `parse_run` is a fast path for a batch, and returns None to decline."""
+    """Parse each non-blank line with `parse`. `parse_batch` is a fast path for a batch, and returns None to decline."""
     for first, lines in split_lines(blocks):
         texts = list(map(str.strip, lines))
-        if all(texts) and max(map(len, texts)) <= MAX_LINE and (fields := parse_run(texts)):
+        if all(texts) and max(map(len, texts)) <= MAX_LINE and (fields := parse_batch(texts)):
             yield first, fields
             continue
         for number, text in compress(enumerate(texts, first), texts):

@@ -169,7 +169,7 @@ def _load(data: bytes, max_pixels: int, min_side: int | None = None) -> tuple[Im
         height, width = image.height, image.width
         if min_side is not None and image.draft(None, (min_side, min_side)):  # only JPEG can decode at a reduced scale
             _as_reduced(image, height, width, 1)
-        layout = image.tile[0].args if image.format == "PNG" and image.tile else None
+        raw_mode = image.tile[0].args if image.format == "PNG" and image.tile else None
         is_jpeg = image.format in ("JPEG", "MPO")
         try:
             if is_jpeg and ends_in_video(data):  # Pillow would decode the video's bytes as pixels
@@ -181,10 +181,10 @@ def _load(data: bytes, max_pixels: int, min_side: int | None = None) -> tuple[Im
                 return _load(repaired, max_pixels, min_side)
             raise
         guesses = [FIRST_FRAME] if _is_animated(image, data) else []
-        if layout in ("RGB;16B", "RGBA;16B"):
+        if raw_mode in ("RGB;16B", "RGBA;16B"):
             return with_guesses(_deep_png(image, data), *guesses), orientation_of(image)
-        if layout in _GRAY_STEPS and image.info.get("transparency", 255) * _GRAY_STEPS[layout] <= 255:
-            image.info["transparency"] *= _GRAY_STEPS[layout]
+        if raw_mode in _GRAY_STEPS and image.info.get("transparency", 255) * _GRAY_STEPS[raw_mode] <= 255:
+            image.info["transparency"] *= _GRAY_STEPS[raw_mode]
         return with_guesses(image, *guesses), orientation_of(image)
 
 

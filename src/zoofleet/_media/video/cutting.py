@@ -1,4 +1,4 @@
-"""Cuts a long video into runs of consecutive frames that can be decoded independently.
+"""Cuts a long video into segments: consecutive frames that can be decoded independently.
 
 The video is read twice: first to build its index, then to copy its packets. The index is derived from the packets'
 timestamps if they are reliable. If not, frames are decoded up to the next key frame to find their indexes.
@@ -25,11 +25,11 @@ from zoofleet._media.video.times import Times
 from zoofleet._media.video.videos import ANY_SIZE, FFMPEG_ERRORS, VideoReader
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
-__all__ = ["Run", "VideoIndex", "cut", "read_index", "read_packets", "runs_of"]
+__all__ = ["SegmentBounds", "VideoIndex", "cut", "read_index", "read_packets", "segment_bounds"]
 
-_RUN_BYTES: Final = 16 * 1024 * 1024
-"""Maximum total bytes of the encoded packets in one `Run`, a piece of a video that is sent to a worker. It is exceeded
-only if even the shortest possible piece is larger, and is well below the item size limit."""
+_SEGMENT_BYTES: Final = 16 * 1024 * 1024
+"""Maximum total bytes of the encoded packets in one segment, a piece of a video that is sent to a worker. It is
+exceeded only if even the shortest possible piece is larger, and is well below the item size limit."""
 
 _SEEK_MARGIN: Final = 3
 """How many seconds before the wanted packet a seek aims, because seeking is inexact in containers without an index."""
@@ -78,14 +78,14 @@ class VideoIndex:
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
-    """A run of consecutive frames of a video, and the packets that they are decoded from.
+class SegmentBounds:
+    """The frames of one segment of a video, and the packets that they are decoded from.
 
     Attributes:
-        context: index of the first earlier frame that the run needs for clips or optical flow; `start` if it needs
-            none.
-        start: index of the run's first frame.
-        end: index after the run's last frame.
+        context: index of the first earlier frame that the segment needs for clips or optical flow; `start` if it
+            needs none.
+        start: index of the segment's first frame.
+        end: index after the segment's last frame.
         first_packet: position of the first packet.
         end_packet: position after the last packet.
     """
@@ -148,18 +148,18 @@ def _with_first_frame(index: VideoIndex, file: BinaryIO, max_pixels: int) -> Vid
         reader.close()
 
 
-def runs_of(
+def segment_bounds(
     index: VideoIndex, frames: range, limits_of: Callable[[int], tuple[int, int]], context_of: Callable[[int], int]
-) -> Iterator[Run]:
-    """Split a range of frames into `Run`s that can be decoded independently, ending at key frames if possible.
+) -> Iterator[SegmentBounds]:
+    """Split a range of frames into segments that can be decoded independently, ending at key frames if possible.
 
     Args:
         index: the video's index.
         frames: the indexes of the frames to divide.
-        limits_of: given a run's first frame, returns two frame indexes (`limit`, `split`) that bound its end. If there
-            are key frames up to `limit`, the run ends at one of them, or at the end of `frames`. Otherwise it ends at
-            `split` or at the next key frame, whichever is earlier.
-        context_of: given a run's first frame, returns the earliest frame that the run needs.
+        limits_of: given a segment's first frame, returns two frame indexes (`limit`, `split`) that bound its end. If
+            there are key frames up to `limit`, the segment ends at one of them, or at the end of `frames`. Otherwise it
+            ends at `split` or at the next key frame, whichever is earlier.
+        context_of: given a segment's first frame, returns the earliest frame that the segment needs.
     """
     entries = np.flatnonzero(index.is_key)
     start = frames.start
@@ -170,36 +170,36 @@ def runs_of(
         if limit == frames.stop or not ends:
             ends.append(limit if ends else min([split, *entries[following : following + 1].tolist()]))
         context = min(context_of(start), start)
-        run = None
-        for end in reversed(ends):  # pick the longest run within the size limit, or else the shortest
-            run = _run(index, entries, context, start, end)
-            if index.offsets[run.end_packet] - index.offsets[run.first_packet] <= _RUN_BYTES:
+        bounds = None
+        for end in reversed(ends):  # pick the longest segment within the size limit, or else the shortest
+            bounds = _bounds_of(index, entries, context, start, end)
+            if index.offsets[bounds.end_packet] - index.offsets[bounds.first_packet] <= _SEGMENT_BYTES:
                 break
-        assert run is not None  # noqa: S101 - there is an end
-        yield run
-        start = run.end
+        assert bounds is not None  # noqa: S101 - there is an end
+        yield bounds
+        start = bounds.end
 
 
-def _run(index: VideoIndex, entries: npt.NDArray[np.int64], context: int, start: int, end: int) -> Run:
-    """Return the `Run` of the frames `start` to `end`, with the packets needed to decode from frame `context` on.
+def _bounds_of(index: VideoIndex, entries: npt.NDArray[np.int64], context: int, start: int, end: int) -> SegmentBounds:
+    """Return the bounds of the frames `start` to `end`, with the packets needed to decode from frame `context` on.
 
     `entries` has the indexes of the key frames. Decoding starts at the last one at or before `context`, or at the first
     packet if that is the first key frame or there is none.
     """
     place = int(np.searchsorted(entries, context, "right")) - 1
     first_packet = int(index.packets[entries[place]]) if place > 0 else 0
-    return Run(context, start, end, first_packet, int(index.packets[context:end].max()) + 1)
+    return SegmentBounds(context, start, end, first_packet, int(index.packets[context:end].max()) + 1)
 
 
 def cut(
-    file: BinaryIO, index: VideoIndex, runs: Iterable[Run], on_packet: Callable[[], object] = lambda: None
-) -> Iterator[tuple[Run, list[EncodedPacket]]]:
-    """Yield each run of frames with its packets. Runs may overlap, and only one run's packets are kept in memory.
+    file: BinaryIO, index: VideoIndex, segments: Iterable[SegmentBounds], on_packet: Callable[[], object] = lambda: None
+) -> Iterator[tuple[SegmentBounds, list[EncodedPacket]]]:
+    """Yield each segment's bounds and packets. Segments may overlap, and only one segment's packets are kept in memory.
 
     Args:
         file: the video.
         index: the video's index.
-        runs: the runs in order.
+        segments: the bounds of the segments, in order.
         on_packet: called for each packet that is read.
 
     Raises:
@@ -208,28 +208,28 @@ def cut(
     file.seek(0)
     with closing(_Numbered(file, ANY_SIZE, on_packet, index.stream, index.legacy)) as reader:
         window = _Window(reader.numbered(), 0)
-        for run in runs:
-            yield run, window.take(range(run.first_packet, run.end_packet))
+        for bounds in segments:
+            yield bounds, window.take(range(bounds.first_packet, bounds.end_packet))
 
 
 def read_packets(
     file: BinaryIO,
-    runs: Sequence[range],
+    packet_ranges: Sequence[range],
     seek_point: Sequence[int],
     stream: int | None,
     on_packet: Callable[[], object] = lambda: None,
 ) -> Iterator[list[EncodedPacket]]:
-    """Yield the list of encoded packets for each range of packet numbers in `runs`, without needing a `VideoIndex`.
+    """Yield the list of encoded packets for each range of packet numbers, without needing a `VideoIndex`.
 
     `seek_point` is the pts and byte offset of the first wanted packet, or empty. If seeking to it works, most earlier
     packets are not read. Raises InvalidMediaError if the file has fewer packets than expected.
     """
-    for seeks in (True, False) if seek_point and runs[0].start else (False,):
+    for seeks in (True, False) if seek_point and packet_ranges[0].start else (False,):
         file.seek(0)
         with closing(_Numbered(file, ANY_SIZE, on_packet, stream, legacy=False)) as reader:
             packets = reader.numbered_from(*seek_point) if seeks else reader.numbered()
             if packets is not None:
-                yield from map(_Window(packets, runs[0].start if seeks else 0).take, runs)
+                yield from map(_Window(packets, packet_ranges[0].start if seeks else 0).take, packet_ranges)
                 return
 
 
@@ -244,18 +244,18 @@ class _Window:
         self._first = first
         self._kept: deque[EncodedPacket] = deque()
 
-    def take(self, run: range) -> list[EncodedPacket]:
-        while self._first < run.start and self._kept:
+    def take(self, wanted: range) -> list[EncodedPacket]:
+        while self._first < wanted.start and self._kept:
             self._kept.popleft()
             self._first += 1
-        while self._first + len(self._kept) < run.stop:
+        while self._first + len(self._kept) < wanted.stop:
             if (packet := next(self._packets, None)) is None:
                 raise InvalidMediaError("the video was truncated while it was being read")
-            if self._first < run.start:
+            if self._first < wanted.start:
                 self._first += 1
             else:
                 self._kept.append(EncodedPacket(bytes(packet), packet.pts, packet.dts, packet.is_keyframe))
-        return list(islice(self._kept, len(run)))
+        return list(islice(self._kept, len(wanted)))
 
 
 class _Numbered(VideoReader):

@@ -12,7 +12,7 @@ from typing import BinaryIO, Final
 import numpy as np
 import numpy.typing as npt
 
-from zoofleet._media.video.cutting import VideoIndex, cut, runs_of
+from zoofleet._media.video.cutting import VideoIndex, cut, segment_bounds
 from zoofleet._media.video.segments import decode
 from zoofleet._media.video.videos import ANY_SIZE
 
@@ -52,11 +52,11 @@ def read_edge(
     frames = range(len(index) - count, len(index)) if at_end else range(count)
     places = {int(index.packets[frame]): place for place, frame in enumerate(frames)}
     thumbnails = np.zeros((count, SIDE, SIDE), np.uint8)
-    runs = runs_of(index, frames, lambda _: (frames.stop, frames.stop), lambda start: start)
-    for run, packets in cut(file, index, runs, on_packet):
+    segments = segment_bounds(index, frames, lambda _: (frames.stop, frames.stop), lambda start: start)
+    for bounds, packets in cut(file, index, segments, on_packet):
         for position, frame in decode(index.codec, packets, max_pixels):
             on_packet()
-            if (place := places.pop(run.first_packet + position, None)) is not None:
+            if (place := places.pop(bounds.first_packet + position, None)) is not None:
                 thumbnails[place] = frame.reformat(SIDE, SIDE, "gray", interpolation="AREA").to_ndarray()
     return thumbnails
 

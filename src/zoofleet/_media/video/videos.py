@@ -150,15 +150,15 @@ class Frame:
             if source.color_trc in hdr.TRANSFERS:
                 if min_side is not None and (scale := min_side / min(source.width, source.height)) < 1:
                     size = round(scale * source.width), round(scale * source.height)  # tone mapping is the slowest step
-                layout = "gbrp16le" if size else "rgb48le"  # FFmpeg scales faster into planes
-                deep = cast(npt.NDArray[np.uint16], _in_rgb(source, layout, size).to_ndarray())
+                pixel_format = "gbrp16le" if size else "rgb48le"  # FFmpeg scales faster into planes
+                deep = cast(npt.NDArray[np.uint16], _in_rgb(source, pixel_format, size).to_ndarray())
                 pixels = hdr.tone_map(deep, source.color_trc, source.color_primaries)
             elif source.interlaced_frame or source.format.components[0].bits > _BYTE:
                 pixels = _in_rgb(source, "rgb24", size).to_ndarray()
             else:  # `threads=1`, because by default PyAV starts a thread per core for each frame
                 if size is not None:  # FFmpeg's fast conversion of 4:2:0 does not scale
-                    layout = source.format.name if source.format.name in ("yuv420p", "yuvj420p") else "rgb24"
-                    source = source.reformat(*size, format=layout, interpolation="AREA", threads=1)
+                    pixel_format = source.format.name if source.format.name in ("yuv420p", "yuvj420p") else "rgb24"
+                    source = source.reformat(*size, format=pixel_format, interpolation="AREA", threads=1)
                 pixels = source.to_ndarray(format="rgb24", threads=1)
             rotation, mirrored = self.orientation()
             return np.rot90(pixels[::-1] if mirrored else pixels, round(rotation / _QUARTER_TURN) % 4)

@@ -10,7 +10,7 @@ from typing import Any, Final
 import pyarrow as pa
 from pyarrow import parquet
 
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.log import CHECKPOINT, JOB, KEY, MANIFEST
 from zoofleet._outputs.delta.statistics import Statistics, StatisticsBuilder, has_time
 from zoofleet._outputs.parquet import batches_of, schema_of
@@ -22,14 +22,14 @@ KEY_COLUMNS: Final = ("item", "video", "frame", "source", "source_version", "err
 MODEL_DIGITS: Final = 8
 
 
-def table_schema(layout: Layout) -> pa.Schema:
+def table_schema(record_spec: RecordSpec) -> pa.Schema:
     """Return the schema of a Parquet output, plus the bookkeeping columns that only a table has, such as `_key`."""
-    return pa.schema([*_record_schema(layout), *((name, pa.string()) for name in (KEY, JOB, MANIFEST))])
+    return pa.schema([*_record_schema(record_spec), *((name, pa.string()) for name in (KEY, JOB, MANIFEST))])
 
 
-def _record_schema(layout: Layout) -> pa.Schema:
-    is_joined = any(task.video.recording.joined for task in layout.tasks)
-    return schema_of(layout).append(pa.field(CHECKPOINT, pa.binary())) if is_joined else schema_of(layout)
+def _record_schema(record_spec: RecordSpec) -> pa.Schema:
+    is_joined = any(task.video.recording.joined for task in record_spec.tasks)
+    return schema_of(record_spec).append(pa.field(CHECKPOINT, pa.binary())) if is_joined else schema_of(record_spec)
 
 
 def key_of(item_key: str, model: str) -> str:
@@ -43,14 +43,16 @@ def model_part(model: str) -> str:
     return hashed(model)[:MODEL_DIGITS]
 
 
-def table_batches(records: Iterable[Mapping[str, Any]], layout: Layout, job: str, manifest: str) -> Iterator[Any]:
+def table_batches(
+    records: Iterable[Mapping[str, Any]], record_spec: RecordSpec, job: str, manifest: str
+) -> Iterator[Any]:
     """Yield records as record batches of `table_schema`. `job` and `manifest` fill `_job` and `_manifest`."""
-    batches = batches_of(records, layout, _record_schema(layout))
-    return (with_table_columns(batch, layout, job, manifest) for batch in batches)
+    batches = batches_of(records, record_spec, _record_schema(record_spec))
+    return (with_table_columns(batch, record_spec, job, manifest) for batch in batches)
 
 
-def with_table_columns(batch: pa.RecordBatch, layout: Layout, job: str, manifest: str) -> pa.RecordBatch:
-    """Add the columns `_key`, `_job` and `_manifest` to a record batch of `schema_of(layout)`."""
+def with_table_columns(batch: pa.RecordBatch, record_spec: RecordSpec, job: str, manifest: str) -> pa.RecordBatch:
+    """Add the columns `_key`, `_job` and `_manifest` to a record batch of `schema_of(record_spec)`."""
     keys = []
     names = "item", "video", "model", "model_name", "source", "by_source"
     for item, video, model, model_name, source, by_source in zip(
@@ -58,10 +60,10 @@ def with_table_columns(batch: pa.RecordBatch, layout: Layout, job: str, manifest
     ):
         name = video or item
         # Not every frame's row has its video's source, so these keys are provisional. The commit sets the final ones.
-        key = name if layout.of_frames else item_key(name, source or "", by_source=bool(by_source))
+        key = name if record_spec.of_frames else item_key(name, source or "", by_source=bool(by_source))
         keys.append(key_of(key, unversioned(model_name or model)))
     own = (pa.array(each, pa.string()) for each in (keys, [job] * len(keys), [manifest or None] * len(keys)))
-    return pa.RecordBatch.from_arrays([*batch.columns, *own], schema=table_schema(layout))
+    return pa.RecordBatch.from_arrays([*batch.columns, *own], schema=table_schema(record_spec))
 
 
 def encode_data_file(batches: Iterable[Any], schema: pa.Schema) -> tuple[bytes, int]:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 from urllib.parse import unquote
 
-from zoofleet._outputs.base import Layout
+from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.deletion_vectors import deleted_rows
 from zoofleet._outputs.delta.features import TABLE_FORMAT, VERSION_PROPERTY, check_readable, check_writable
 from zoofleet._outputs.delta.log_copy import (
@@ -131,7 +131,7 @@ def read_entries(opener: Opener, lister: Lister, guard: Guard = UNLIMITED) -> It
     with read_snapshot(opener, lister, guard) as snapshot, guard.memory("the list of its videos") as charge:
         if missing := {*ENTRY_KEYS, KEY} - set(snapshot.schema.names):
             raise InvalidArgumentError(f"it lacks the column {min(missing)!r}")
-        for ours in map(schema_of(Layout()).field, ENTRY_KEYS):
+        for ours in map(schema_of(RecordSpec()).field, ENTRY_KEYS):
             if (found := snapshot.schema.field(ours.name).type) != ours.type:
                 raise InvalidArgumentError(
                     f"its column {ours.name!r} has the type {found!s:.200}; accepted: {ours.type}"

@@ -16,7 +16,7 @@ from typing import BinaryIO, Final, TypeAlias
 from zoofleet import Client, Detect, Task
 from zoofleet._catalog import ModelName
 from zoofleet._outputs import coco
-from zoofleet._outputs.base import Layout, Record
+from zoofleet._outputs.base import Record, RecordSpec
 from zoofleet._outputs.csv_copy import write_table
 from zoofleet._outputs.flat_table import FlatTable
 from zoofleet._outputs.image_ids import first_hashed
@@ -156,7 +156,7 @@ def _write_coco(folder: Path, task: vision_pb2.Task, join: Join | None) -> list[
             chosen = [each for each in records if ("item" not in each) == of_frames]
             keys = dict.fromkeys(key for each in chosen for key in each if not isinstance(each[key], datetime))
             columns = [Column(key) for key in keys if key not in RESERVED_KEYS]
-            contents = coco.Coco().encode(chosen, Layout([task], columns, of_frames=of_frames)).values()
+            contents = coco.Coco().encode(chosen, RecordSpec([task], columns, of_frames=of_frames)).values()
             for target, data in zip((folder / _COCO_FOLDER / each for each in names), contents, strict=False):
                 if chosen:
                     with replacing(target) as file:

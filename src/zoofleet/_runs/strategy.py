@@ -1,4 +1,4 @@
-"""Plans a run: how each job's media reach the cluster, and how the run resumes. Rejects unsupported combinations."""
+"""Decides how each job's media reach the cluster, and how the run resumes. Rejects unsupported combinations."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Capabilities:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class Strategy:
     """The decisions for one run: how its media reach the cluster, and how it resumes after an interruption.
 
     Attributes:
@@ -74,12 +74,12 @@ class Plan:
     warnings: tuple[str, ...]
 
 
-def make_plan(submission: Submission, cluster: Capabilities) -> Plan:
-    """Return the plan for a submission on a cluster, or raise UsageError. This does no I/O."""
+def choose_strategy(submission: Submission, cluster: Capabilities) -> Strategy:
+    """Return the strategy for a submission on a cluster, or raise UsageError. This does no I/O."""
     items, videos = _item_route(submission, cluster), _video_route(submission, cluster)
     if submission.annotates_videos and (videos is Route.MANIFEST or _has_remote_videos(submission)):
         raise UsageError("--annotate is for videos on this machine, given by their paths")
-    return Plan(items, videos, _resume(submission, cluster), cluster, tuple(_warnings(submission, videos)))
+    return Strategy(items, videos, _resume(submission, cluster), cluster, tuple(_warnings(submission, videos)))
 
 
 def _item_route(submission: Submission, cluster: Capabilities) -> Route | None:

@@ -14,7 +14,7 @@ from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet._wire.logins import without_login
 from zoofleet._wire.sources import shortened
 
-RUN_ROWS: Final = 512
+BATCH_ROWS: Final = 512
 """Rows that a parser processes at once. If any has more than an id and one URI, or an error, all go one by one."""
 
 _PLAIN_PATH: Final = re.compile(r"[\w./-]*", re.ASCII)
@@ -28,7 +28,7 @@ class Fields:
 
 
 @dataclass(frozen=True, slots=True)
-class RowRun:
+class RowBatch:
     """A batch of valid rows, stored by column. Each row has only an id and one URI."""
 
     lines: Sequence[int]
@@ -41,40 +41,40 @@ class RowRun:
         return (Row(line, item_id, [uri], None, None, b"", self.has_ids) for line, item_id, uri in rows)
 
 
-def to_runs(entries: Entries, folder: str) -> Iterator[Row | RowRun]:
+def to_batches(entries: Entries, folder: str) -> Iterator[Row | RowBatch]:
     """Convert a manifest's entries to rows.
 
-    A batch of entries (`Fields`) becomes a single `RowRun` if each is valid and has only an id and one URI.
+    A batch of entries (`Fields`) becomes a single `RowBatch` if each is valid and has only an id and one URI.
     """
     for line, value in entries:
         if not isinstance(value, Fields):
             yield to_row(line, value, folder)
         elif (ids := _valid_ids(value.columns)) is not None:
             uris = _resolved(value.columns["uri"], folder)
-            yield RowRun(range(line, line + len(ids)), ids, uris, "item_id" in value.columns)
+            yield RowBatch(range(line, line + len(ids)), ids, uris, "item_id" in value.columns)
         else:
             for number, record in enumerate(zip(*value.columns.values(), strict=True), line):
                 yield to_row(number, dict(zip(value.columns, record, strict=True)), folder)
 
 
-def rows_of(runs: Iterable[Row | RowRun]) -> Iterator[Row]:
-    """Yield individual rows, expanding each `RowRun`."""
-    for each in runs:
-        yield from each if isinstance(each, RowRun) else (each,)
+def rows_of(batches: Iterable[Row | RowBatch]) -> Iterator[Row]:
+    """Yield individual rows, expanding each `RowBatch`."""
+    for each in batches:
+        yield from each if isinstance(each, RowBatch) else (each,)
 
 
-def grouped(rows: Iterable[Row | RowRun]) -> Iterator[Row | RowRun]:
-    """Merge consecutive valid rows with only an id and one URI into `RowRun`s. Yield everything else unchanged."""
-    for has_ids, group in groupby(rows, _run_key):
+def grouped(rows: Iterable[Row | RowBatch]) -> Iterator[Row | RowBatch]:
+    """Merge consecutive valid rows with only an id and one URI into batches. Yield everything else unchanged."""
+    for has_ids, group in groupby(rows, _batch_key):
         if has_ids is not None:
             lines, ids, uris, *_ = zip(*group, strict=True)
-            yield RowRun(lines, ids, [uri for (uri,) in uris], has_ids)
+            yield RowBatch(lines, ids, [uri for (uri,) in uris], has_ids)
         else:
             yield from group
 
 
-def _run_key(row: Row | RowRun) -> bool | None:
-    """Return the grouping key of a row: its `has_id` if it can join a `RowRun`, and otherwise None."""
+def _batch_key(row: Row | RowBatch) -> bool | None:
+    """Return the grouping key of a row: its `has_id` if it can join a `RowBatch`, and otherwise None."""
     if isinstance(row, Row) and len(row.uris) == 1 and not (row.deadline or row.error or row.columns):
         return row.has_id
     return None

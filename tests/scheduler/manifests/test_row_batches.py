@@ -1,4 +1,4 @@
-"""Lists that are read in runs give the same items, ranges and inventories as row by row."""
+"""Lists that are read in batches give the same items, ranges and inventories as row by row."""
 
 import json
 import random
@@ -62,18 +62,18 @@ def items_of(path, start=0):
 
 
 @pytest.fixture(autouse=True)
-def short_runs(monkeypatch):
+def short_batches(monkeypatch):
     for module in ("text", "parquet"):
-        monkeypatch.setattr(f"{FORMATS}.{module}.RUN_ROWS", 7)
+        monkeypatch.setattr(f"{FORMATS}.{module}.BATCH_ROWS", 7)
 
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("suffix", SUFFIXES)
-def test_runs_are_parsed_as_their_rows_are(tmp_path, monkeypatch, suffix, seed):
+def test_batches_are_parsed_as_their_rows_are(tmp_path, monkeypatch, suffix, seed):
     write_list(path := tmp_path / f"list.{suffix}", seed)
     found = items_of(path)
     assert items_of(path, 703) == found[703:]
-    for name in ("tables._Table._parse_run", "json_files._parse_run", "runs._valid_ids", "runs._run_key"):
+    for name in ("tables._Table._parse_batch", "json_files._parse_batch", "batches._valid_ids", "batches._batch_key"):
         monkeypatch.setattr(f"{FORMATS}.{name}", lambda *_: None)
     assert found == items_of(path)
 
@@ -101,7 +101,7 @@ async def planned(folder, job, *, restarts):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_second_run", [False, True])
 @pytest.mark.parametrize(("manifest", "seed"), [("0.csv", 0), ("0.csv", 1), ("*.csv", 5)])
-async def test_runs_are_planned_and_pruned_as_their_rows_are(tmp_path, monkeypatch, manifest, seed, is_second_run):
+async def test_batches_are_planned_and_pruned_as_their_rows_are(tmp_path, monkeypatch, manifest, seed, is_second_run):
     for part in range(2):
         write_list(tmp_path / f"{part}.csv", seed + 2 * part)
     job, config = (
@@ -109,12 +109,12 @@ async def test_runs_are_planned_and_pruned_as_their_rows_are(tmp_path, monkeypat
         SchedulerConfig(uri_prefixes=(tmp_path.as_uri(),)),
     )
     named = [item async for item in named_items(job, config, skips_errors=True)]
-    by_row, by_run = Inventory(), Inventory()
+    by_row, by_batch = Inventory(), Inventory()
     for item in named:
         by_row.add(*item)
-    async for item in named_items(job, config, skips_errors=True, collector=by_run):
-        by_run.add(*item)
-    assert (by_run.count, set(by_run.to_set()._sorted)) == (by_row.count, set(by_row.to_set()._sorted))
+    async for item in named_items(job, config, skips_errors=True, collector=by_batch):
+        by_batch.add(*item)
+    assert (by_batch.count, set(by_batch.to_set()._sorted)) == (by_row.count, set(by_row.to_set()._sorted))
 
     if is_second_run:
         same = {"model": TASK.model, "task_digest": task_digest(TASK)}
@@ -124,5 +124,5 @@ async def test_runs_are_planned_and_pruned_as_their_rows_are(tmp_path, monkeypat
     items, skipped = await planned(tmp_path, job, restarts=False)
     assert bool(skipped.by_reason) == is_second_run
     assert (items, skipped) == await planned(tmp_path, job, restarts=True)
-    monkeypatch.setattr(ListReader, "_in_runs", False)
+    monkeypatch.setattr(ListReader, "_in_batches", False)
     assert (items, skipped) == await planned(tmp_path, job, restarts=False)

@@ -9,8 +9,8 @@ from zoofleet._runs.cluster import Cluster
 from zoofleet._runs.destination import Destination
 from zoofleet._runs.formats import Format
 from zoofleet._runs.identity import RunIdentity
-from zoofleet._runs.plan import Capabilities, Resume, Route, make_plan
 from zoofleet._runs.sending import new_manifest_path
+from zoofleet._runs.strategy import Capabilities, Resume, Route, choose_strategy
 from zoofleet._runs.submission import Request, prepare
 from zoofleet.errors import UsageError
 
@@ -33,7 +33,7 @@ def files(tmp_path, monkeypatch):
         Path(name).touch()
 
 
-def plan_of(inputs, out="out", form=None, *, is_local=True, joined=False, **options):
+def strategy_of(inputs, out="out", form=None, *, is_local=True, joined=False, **options):
     request = Request(
         identity=RunIdentity("", []),
         inputs=inputs,
@@ -43,20 +43,20 @@ def plan_of(inputs, out="out", form=None, *, is_local=True, joined=False, **opti
         sampled=joined,
         **options,
     )
-    return make_plan(prepare(Cluster(), request), Capabilities(is_local))
+    return choose_strategy(prepare(Cluster(), request), Capabilities(is_local))
 
 
-def test_the_manual_has_the_table_of_the_plan():
+def test_the_manual_has_the_table_of_the_strategy():
     rows = []
     for name, case in RESUMING.items():
-        assert plan_of(form=Format.DELTA, **case).resume is Resume.TABLE
-        assert plan_of(out="s3://bucket/out", **case).resume is Resume.NEVER
-        rows.append(f"| {name} | {WORDS[plan_of(**case).resume]} |")
+        assert strategy_of(form=Format.DELTA, **case).resume is Resume.TABLE
+        assert strategy_of(out="s3://bucket/out", **case).resume is Resume.NEVER
+        rows.append(f"| {name} | {WORDS[strategy_of(**case).resume]} |")
     assert "\n".join(rows) in (Path(__file__).parents[2] / "docs/outputs.md").read_text()
 
 
 def test_a_recording_is_uploaded_to_a_table_only_with_a_warning():
-    local, remote = (plan_of(["a.mp4"], form=Format.DELTA, joined=True, is_local=each) for each in (True, False))
+    local, remote = (strategy_of(["a.mp4"], form=Format.DELTA, joined=True, is_local=each) for each in (True, False))
     assert (local.videos, local.warnings) == (Route.IN_PLACE, ())
     assert remote.videos is Route.UPLOAD and "do not continue from earlier runs" in remote.warnings[0]
 
@@ -68,7 +68,7 @@ def test_a_read_only_home_does_not_change_the_route(monkeypatch):
 
 def test_a_remote_cluster_needs_a_manifest_for_several_remote_videos():
     with pytest.raises(UsageError, match="must be the only input"):
-        plan_of(["s3://bucket/a.mp4", "s3://bucket/b.mp4"], is_local=False)
+        strategy_of(["s3://bucket/a.mp4", "s3://bucket/b.mp4"], is_local=False)
 
 
 @pytest.mark.parametrize(

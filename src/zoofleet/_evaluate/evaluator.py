@@ -58,13 +58,13 @@ def evaluate(client: Client, dataset: Dataset, on_progress: Callable[[Progress],
         ZoofleetError: a job cannot be sent, or its results cannot be read.
     """
     dataset = replace(dataset, task=named_task(client, dataset.task))  # a crop classifier may be a file
-    run = _Run(client, dataset, on_progress or (lambda _: None))
+    evaluator = _Evaluator(client, dataset, on_progress or (lambda _: None))
     started = time.monotonic()
-    run.run()
-    scores = run.metric.result()
+    evaluator.run()
+    scores = evaluator.metric.result()
     task = dataset.task
     options = {name: getattr(task, name) for name in option_names(type(task))}
-    ran_fast = f"{run.fast_count} of {len(dataset.samples)} results ran at precision FAST; the others at EXACT"
+    ran_fast = f"{evaluator.fast_count} of {len(dataset.samples)} results ran at precision FAST; the others at EXACT"
     notes = (*scores.notes, *dataset.notes, *([ran_fast] if task.precision is Precision.FAST else []))
     return Evaluation(
         model=task.model,
@@ -73,7 +73,7 @@ def evaluate(client: Client, dataset: Dataset, on_progress: Callable[[Progress],
         images=dataset.images.resolve().name,
         annotations=dataset.annotations.resolve().name if dataset.annotations else None,
         item_count=len(dataset.samples),
-        failures=tuple(Failure(*row) for row in run.failures.items()),
+        failures=tuple(Failure(*row) for row in evaluator.failures.items()),
         metrics=scores.metrics,
         per_category=scores.per_category,
         notes=tuple(note.replace(task.model, dataset.model_name or task.model) for note in notes),
@@ -92,7 +92,7 @@ def evaluate(client: Client, dataset: Dataset, on_progress: Callable[[Progress],
     )
 
 
-class _Run:
+class _Evaluator:
     """Sends a dataset to the cluster as jobs, and feeds their results into the dataset's metric.
 
     Attributes:

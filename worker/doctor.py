@@ -75,7 +75,7 @@ def _onnx_libraries() -> Finding:
     command = _launcher.command("zoofleet.worker.runtime.onnx.cuda_libraries", memory=None)
     child = subprocess.run(command, env=_launcher.environment(), capture_output=True, check=False)
     if child.returncode:
-        text = f"the check of its CUDA libraries failed: {_launcher.ending(child.returncode)}"
+        text = f"the check of its CUDA libraries failed: {_launcher.describe_exit(child.returncode)}"
         return Finding("ONNX Runtime", Verdict.RISK, text, "run 'zoofleet doctor --gpu'")
     if missing := json.loads(child.stdout):
         problem, remedy = missing

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.handlers import check_size
-from zoofleet._wire.calls import HAS_ENDED, Ending
+from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.levels import BASIC
 from zoofleet._wire.limits import BATCH_ITEMS, MAX_ITEM_ID_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
@@ -328,7 +328,7 @@ class SpreadStream:
                 await lane.call.write(message)
             lane.is_closed = True
             await lane.call.done_writing()
-        except HAS_ENDED:
+        except WRITE_AFTER_END_ERRORS:
             pass  # the call has ended, and `_receive` gets its status
 
     async def _receive(self, lane: _Lane) -> None:

@@ -15,7 +15,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._serving.handlers import aborting, check_first, check_size
 from zoofleet._serving.server.services import VISION
 from zoofleet._wire import kinds
-from zoofleet._wire.calls import HAS_ENDED, Ending
+from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.levels import check_known, level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES
@@ -210,7 +210,7 @@ async def _send(call: grpc.aio.StreamStreamCall[bytes, bytes], first: bytes, req
         async for request in requests:
             await call.write(request)
         await call.done_writing()
-    except HAS_ENDED:
+    except WRITE_AFTER_END_ERRORS:
         pass  # the call has ended, and its reader gets the status
 
 

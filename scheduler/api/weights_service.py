@@ -16,7 +16,7 @@ from zoofleet._catalog.custom import check_format
 from zoofleet._serving.handlers import aborting, check_first
 from zoofleet._values.weights import checked_spec
 from zoofleet._wire import pages
-from zoofleet._wire.calls import HAS_ENDED, Ending
+from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending
 from zoofleet._wire.levels import LEVEL, level_of, weights_level
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet._wire.names import bare_model
@@ -138,7 +138,7 @@ class WeightsService(models_pb2_grpc.WeightsServicer):
         call = stub.ConvertWeights(timeout=context.time_remaining())
         try:
             with losing(worker, Ending(call)):
-                with suppress(*HAS_ENDED):  # reading from the call raises the reason
+                with suppress(*WRITE_AFTER_END_ERRORS):  # reading from the call raises the reason
                     await call.write(models_pb2.ConvertWeightsRequest(spec=spec))
                     while (request := await self._read(context)) is not grpc.aio.EOF:
                         await call.write(models_pb2.ConvertWeightsRequest(data=request.data))

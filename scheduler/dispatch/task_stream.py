@@ -27,7 +27,7 @@ from zoofleet._values.attachments import FilePart, Files, deserializer, is_dense
 from zoofleet._values.segment_items import mark_last_result
 from zoofleet._values.verdict import errors_of, row_count_of
 from zoofleet._wire.backoff import backoff
-from zoofleet._wire.calls import HAS_ENDED, Ending
+from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
 from zoofleet._wire.names import job_name
@@ -333,7 +333,7 @@ class TaskStream:
                 if not self._is_half_closed:
                     await self._changed.wait()
             await self._call.done_writing()
-        except HAS_ENDED:
+        except WRITE_AFTER_END_ERRORS:
             pass  # the stream has ended; the reader learns why
         except Exception:  # noqa: BLE001 - the chunks must be requeued after any error
             self._fault = fault(f"sending a chunk of {self.task.model}")

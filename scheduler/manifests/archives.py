@@ -127,7 +127,7 @@ class ArchiveReader(ManifestReader):
             name = video_name(entry.item_id)
             if not options.layout:
                 check.add(name)
-            if self._selection.keeps(entry):
+            if self._selection.admit(entry):
                 staged = self._stage(entry)
                 files = cameras[camera_of(name, options.layout) if options.joined else ""]
                 files.add(

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from zoofleet._outputs.parts import BREATH, rows_of_frame
+from zoofleet._outputs.parts import GIL_RELEASE_SECONDS, rows_of_frame
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.attachments import attachments_of
 from zoofleet._values.results import Result
@@ -80,7 +80,7 @@ def _pass_over(part: Slice, frames: FramesInOrder) -> None:
     # Attachments may have been dropped, and no tracks depend on them.
     results = (each for each in part.results if not attachments_of(vision_pb2.Result.FromString(each)))
     for _ in read_frames(results, frames, last=part.last):
-        time.sleep(BREATH)
+        time.sleep(GIL_RELEASE_SECONDS)
 
 
 def read_frames(

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import grpc.aio
 
-from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending, typed_errors
 from zoofleet._wire.levels import level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner
@@ -156,7 +156,7 @@ class Analysis:
             stub: Any = vision_pb2_grpc.VisionStub(self._fleet.channel(worker.worker_id))
             call = self._call = stub.AnalyzeVideo(metadata=tenant_metadata(self._settings.tenant))
             with losing(worker, Ending(call)):
-                with suppress(*HAS_ENDED):  # the next read reports why the call ended
+                with suppress(*WRITE_AFTER_END_ERRORS):  # the next read reports why the call ended
                     await call.write(vision_pb2.AnalyzeVideoRequest(header=self._header()))
                     await call.done_writing()
                 return await self._receive(call, worker), False

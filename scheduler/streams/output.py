@@ -15,7 +15,7 @@ from itertools import chain
 from typing import Any, Final
 
 from zoofleet._outputs.base import RecordSpec
-from zoofleet._outputs.parts import BREATH, in_parallel
+from zoofleet._outputs.parts import GIL_RELEASE_SECONDS, in_parallel
 from zoofleet._outputs.records import attachment_of, stream_rows
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._serving.faults import fault
@@ -197,4 +197,4 @@ def _rows(stream: StoredStream, entries: Sequence[Entry], write: Callable[[File]
                 rows[place][key] = f"{record.time:%Y-%m-%d}/_{path.replace('NAME', name)}"
                 write(File(rows[place][key], content))
         yield from rows
-        time.sleep(BREATH)
+        time.sleep(GIL_RELEASE_SECONDS)

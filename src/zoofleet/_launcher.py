@@ -81,7 +81,7 @@ def import_path() -> str:
     return os.pathsep.join([*folders, installed] if is_users(installed) else folders)
 
 
-def ending(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describe how a child ended, from its `returncode`: `exit code 3` or `killed by SIGKILL`."""
     with contextlib.suppress(ValueError):
         return f"killed by {signal.Signals(-code).name}"

@@ -77,7 +77,7 @@ def test_top_shows_a_job_per_line_and_stuck_jobs_first(monkeypatch):
     screen = Console(file=io.StringIO(), width=110, height=30)
     monkeypatch.setattr(top, "stdout", lambda: screen)
     running = [job(f"a{number:07}") for number in range(40)]
-    screen.print(top._look(cluster(*running, job("d472fbf1", wait_reason=NO_WEIGHTS)), "here", top._Rates()))
+    screen.print(top._fetch_screen(cluster(*running, job("d472fbf1", wait_reason=NO_WEIGHTS)), "here", top._Rates()))
     lines = screen.file.getvalue().splitlines()
     assert lines[1] == "1 job waiting: the mirror has no alexnet.pth"
     first = next(number for number, line in enumerate(lines) if "d472fbf1" in line)

@@ -24,7 +24,7 @@ from tests.support.waiting import block_until
 from zoofleet import Client, JobState, Manifest, Output, Task
 from zoofleet._local.program import Program
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._local.up import UpConfig, _free_port, _metrics, _patience, _status_port, _with_workers_access
+from zoofleet._local.up import UpConfig, _free_port, _kill_timeout, _metrics, _status_port, _with_workers_access
 from zoofleet.errors import ItemTooLargeError, PermissionDeniedError
 from zoofleet.worker import WorkerConfig
 
@@ -223,9 +223,9 @@ def test_two_that_start_together_do_not_both_take_the_default_status_port(monkey
 @pytest.mark.slow
 def test_a_program_is_killed_only_after_its_own_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     grace = WorkerConfig.describe("grace")
-    assert _patience(grace) > WorkerConfig().grace
+    assert _kill_timeout(grace) > WorkerConfig().grace
     monkeypatch.setenv("ZOOFLEET_GRACE", "300")
-    assert _patience(grace) > 300
+    assert _kill_timeout(grace) > 300
 
 
 @pytest.mark.slow

@@ -70,7 +70,7 @@ def test_an_mp4_of_several_edits_is_not_decoded_while_it_arrives(edits, streams)
     data = edited(*edits)
     index_first = data[data.index(b"moov") - 4 :]
     assert recognise(index_first[:100], complete=False) is None
-    assert recognise(index_first, complete=False).streams == streams
+    assert recognise(index_first, complete=False).is_streamable == streams
 
 
 def test_an_mp4_that_ends_between_two_frames_is_truncated():
@@ -123,7 +123,7 @@ def test_reduced_frames_keep_their_colors(pixel_format, matrix, color_range, tra
 
 
 def test_a_camcorder_file_is_decoded_while_it_arrives():
-    assert recognise((INPUTS / "camcorder" / "00001.MTS").read_bytes()[:1000], complete=False).streams
+    assert recognise((INPUTS / "camcorder" / "00001.MTS").read_bytes()[:1000], complete=False).is_streamable
 
 
 @pytest.mark.parametrize(

@@ -244,7 +244,7 @@ def test_forbidden_objects_do_not_pile_up_clients(site: Site, monkeypatch: pytes
             storage.read("s3://b/secret", 4)
         return object_files._client("s3", False, 3, "")
 
-    monkeypatch.setattr(object_files, "_RENEW_SECONDS", 100.0)
+    monkeypatch.setattr(object_files, "_DENIED_IDLE_SECONDS", 100.0)
     first = client_after_a_refusal()
     first.created -= 200
     assert client_after_a_refusal() is first  # it works for other objects

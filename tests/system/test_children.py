@@ -183,4 +183,7 @@ def test_python_m_zoofleet_does_not_import_from_the_current_folder(tmp_path):
 def test_the_exit_status_is_the_childs_own(tmp_path, code, ending, is_interrupted):
     (script := tmp_path / "child.py").write_text(code)
     done = subprocess.run(_launcher.command(os.fspath(script), memory=1 << 28), env=_launcher.environment())
-    assert (_launcher.ending(done.returncode), _launcher.was_interrupted(done.returncode)) == (ending, is_interrupted)
+    assert (_launcher.describe_exit(done.returncode), _launcher.was_interrupted(done.returncode)) == (
+        ending,
+        is_interrupted,
+    )

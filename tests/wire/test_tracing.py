@@ -10,7 +10,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from zoofleet._wire.tracing import begin_span, called, end_span, passed_on, trace_of
+from zoofleet._wire.tracing import begin_span, client_span, end_span, forwarded_trace, trace_of
 from zoofleet.errors import InvalidMediaError
 
 PARENT = f"00-{0xA1:032x}-{0xB2:016x}-01"
@@ -27,15 +27,15 @@ def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
 
 
 def test_a_process_without_traces_passes_them_on() -> None:
-    with called("zoofleet.v1.Vision/Classify") as metadata:
+    with client_span("zoofleet.v1.Vision/Classify") as metadata:
         assert metadata == ()
     assert begin_span("run", PARENT, {}) is None and trace_of() == ""
     given = (("authorization", "secret"), ("traceparent", PARENT), ("tracestate", "a=b"))
-    assert passed_on(given) == given[1:]
+    assert forwarded_trace(given) == given[1:]
 
 
 def test_a_span_has_the_class_of_an_error_and_not_its_words(spans: InMemorySpanExporter) -> None:
-    with pytest.raises(InvalidMediaError), called("zoofleet.v1.Vision/Classify", "resnet50") as metadata:
+    with pytest.raises(InvalidMediaError), client_span("zoofleet.v1.Vision/Classify", "resnet50") as metadata:
         raise InvalidMediaError("secret.jpg")
     (span,) = spans.get_finished_spans()
     assert span.attributes is not None and span.attributes["error.type"] == "InvalidMediaError"

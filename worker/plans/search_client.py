@@ -97,7 +97,9 @@ class SearchProcesses:
                     reservation.watch(child.pid)
                     written = _output_of(child, self._timeout)
                     failure = (
-                        "" if child.returncode == 0 else f"the process ended ({_launcher.ending(child.returncode)})"
+                        ""
+                        if child.returncode == 0
+                        else f"the process ended ({_launcher.describe_exit(child.returncode)})"
                     )
                 except subprocess.TimeoutExpired:
                     _kill(child)

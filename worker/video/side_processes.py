@@ -167,7 +167,7 @@ class _Process:
             kind, value = self._connection.recv()
         except BaseException as error:
             self._child.kill()  # the connection may hold a partial message
-            ending = _launcher.ending(self._child.wait())
+            ending = _launcher.describe_exit(self._child.wait())
             if isinstance(error, OSError | EOFError):
                 raise UnavailableError(f"the worker's {self._purpose} process has ended ({ending})") from None
             raise

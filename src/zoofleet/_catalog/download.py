@@ -221,7 +221,7 @@ def _download(url: str, file: BinaryIO, report: Report | None) -> None:
                     _empty(file)
                     failure = error
                     continue
-            if not _may_pass(error):
+            if not _is_transient(error):
                 raise WeightsUnavailableError(f"cannot fetch {url}: {error}") from error
             failure = error
         else:
@@ -271,7 +271,7 @@ def _empty(file: BinaryIO) -> None:
     file.truncate()
 
 
-def _may_pass(error: Exception) -> bool:
+def _is_transient(error: Exception) -> bool:
     """Return whether an error is transient, like a timeout, a reset or an overload. A refused connection is not."""
     if isinstance(error, urllib.error.HTTPError):
         return error.code in (408, 425, 429) or error.code >= 500

@@ -14,7 +14,7 @@ import typer
 from zoofleet._cli.help import Root
 from zoofleet._launcher import importing, skip_final_collection
 from zoofleet._media.image.quiet import quiet_pillow
-from zoofleet._terminal.console import fail
+from zoofleet._terminal.console import print_error
 from zoofleet._wire.proxies import bypass_for_loopback
 from zoofleet._wire.tracing import start_tracing
 from zoofleet.errors import ZoofleetError
@@ -171,5 +171,5 @@ def app() -> None:
     try:
         _build(named or _PANEL_OF)(arguments)
     except (ZoofleetError, OSError) as error:
-        fail(str(error))
+        print_error(str(error))
         sys.exit(1)

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zoofleet._terminal.console import escape, fail, table
+from zoofleet._terminal.console import escape, print_error, table
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class Pictures:
             try:
                 found = self._client.get_event_picture(self._name, picture_id, tenant=self._tenant)
             except NotFoundError as error:
-                fail(str(error))
+                print_error(str(error))
                 self.missing_count += 1
             else:
                 yield _row(found) | self._save(found.jpeg, picture_id)

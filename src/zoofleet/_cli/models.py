@@ -19,7 +19,7 @@ from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.weights import Tenant, add, custom_weights, export, print_weights, quantize, remove
 from zoofleet._kinds import KINDS
 from zoofleet._runs.cluster import connect
-from zoofleet._terminal.console import escape, fail, gib, stdout, table
+from zoofleet._terminal.console import escape, format_bytes, print_error, stdout, table
 from zoofleet._terminal.transfers import download_bars
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, NotFoundError
@@ -103,7 +103,9 @@ def list_(
         if (_wanted(name, patterns) or _wanted(weights.model, patterns)) and (not kind or kind.value == task):
             described.append(_described_custom(weights))
             digest = weights.pinned_model.partition("@")[2]
-            custom.add_row(escape(weights.model), task, str(weights.category_count), gib(weights.size_bytes), digest)
+            custom.add_row(
+                escape(weights.model), task, str(weights.category_count), format_bytes(weights.size_bytes), digest
+            )
     if as_json:
         print_json(described)
         return
@@ -129,7 +131,7 @@ def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: st
                     pinned = "pinned" if place.pinned else ""
                     plans = "\n".join(dict.fromkeys(escape(_plan(plan)) for plan in place.plans))
                     listing.add_row(
-                        escape(place.model), task, gib(place.memory_bytes), escape(place.worker), pinned, plans
+                        escape(place.model), task, format_bytes(place.memory_bytes), escape(place.worker), pinned, plans
                     )
     print_list(places, "loaded models", lambda _: listing, as_json)
 
@@ -308,7 +310,7 @@ def pull(
         if isinstance(result, Path):
             stdout().print(f"{model} {result}", soft_wrap=True)
         else:
-            fail(f"{model}: {result}")
+            print_error(f"{model}: {result}")
     if not all(isinstance(result, Path) for result in results.values()):
         raise typer.Exit(1)
 
@@ -390,7 +392,7 @@ def _gflops(meta: Mapping[str, Any]) -> str:
 
 
 def _file_size(meta: Mapping[str, Any]) -> str:
-    return gib(int(meta["_file_size"] * 2**20)) if "_file_size" in meta else "–"
+    return format_bytes(int(meta["_file_size"] * 2**20)) if "_file_size" in meta else "–"
 
 
 @app.command()
@@ -407,7 +409,7 @@ def load(
     with connect(address) as client:
         loaded = client.load_model(name, worker=worker, pin=pin)
     stdout().print(
-        f"{loaded.model} is on {escape(loaded.worker)}, {gib(loaded.memory_bytes)}{', pinned' if pin else ''}"
+        f"{loaded.model} is on {escape(loaded.worker)}, {format_bytes(loaded.memory_bytes)}{', pinned' if pin else ''}"
     )
 
 
@@ -426,7 +428,7 @@ def unload(
     name = model_name(context, name)
     with connect(address) as client:
         freed = client.unload_model(name, worker=worker)
-    stdout().print(f"{name} is unloaded, {gib(freed)} freed")
+    stdout().print(f"{name} is unloaded, {format_bytes(freed)} freed")
 
 
 @app.command()

@@ -21,7 +21,7 @@ from zoofleet._terminal.console import (
     counted,
     escape,
     expected_results,
-    gib,
+    format_bytes,
     job_progress,
     job_state,
     printable,
@@ -78,16 +78,16 @@ def top(
     rates = _Rates()
     with connect(address) as client:
         if not stdout().is_terminal:
-            stdout().print(_look(client, address, rates))
+            stdout().print(_fetch_screen(client, address, rates))
             return
         from rich.live import Live
         from rich.text import Text
 
-        screen = Live(_look(client, address, rates), console=stdout(), screen=True, auto_refresh=False)
+        screen = Live(_fetch_screen(client, address, rates), console=stdout(), screen=True, auto_refresh=False)
         with suppress(KeyboardInterrupt), _keyboard() as wait_for_quit, screen:
             while not wait_for_quit(interval):
                 try:
-                    view: RenderableType = _look(client, address, rates)
+                    view: RenderableType = _fetch_screen(client, address, rates)
                 except UnavailableError as error:
                     view = Text(printable(f"{address} is unavailable; retrying: {error}"), "yellow")
                 screen.update(view, refresh=True)
@@ -115,7 +115,7 @@ def _keyboard() -> Iterator[Callable[[float], bool]]:
         termios.tcsetattr(sys.stdin, termios.TCSADRAIN, settings)
 
 
-def _look(client: Client, address: str, rates: _Rates) -> Group:
+def _fetch_screen(client: Client, address: str, rates: _Rates) -> Group:
     """Fetch the workers and jobs, and return the rendered screen."""
     from rich.console import Group
 
@@ -155,7 +155,7 @@ def _workers(workers: Sequence[Worker], rates: _Rates) -> Table:
     for worker in workers:
         memory = ""
         if worker.device_bytes_total:
-            memory = f"{gib(worker.device_bytes_used)} of {gib(worker.device_bytes_total)}"
+            memory = f"{format_bytes(worker.device_bytes_used)} of {format_bytes(worker.device_bytes_total)}"
         view.add_row(
             _one_line(worker.name.removeprefix("workers/")),
             state(worker.state.name),

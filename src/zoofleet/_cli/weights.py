@@ -13,7 +13,7 @@ from zoofleet._cli.model_classes import print_classes
 from zoofleet._cli.options import Address, given_flags, local_path
 from zoofleet._kinds import KINDS
 from zoofleet._portable import shell_word
-from zoofleet._terminal.console import escape, gib, stderr, stdout
+from zoofleet._terminal.console import escape, format_bytes, stderr, stdout
 from zoofleet._terminal.transfers import Stages, download_bars
 from zoofleet._values.model_sources import is_source
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -319,7 +319,7 @@ def print_weights(weights: CustomWeights, *, with_labels: bool = False) -> None:
         *(_onnx_rows(weights) or _checkpoint_rows(weights)),
         ("scores", weights.activation),
         ("ids", _names([str(each) if each >= 0 else "-" for each in weights.category_ids], len(weights.category_ids))),
-        ("file", f"{gib(weights.size_bytes)}, added {weights.create_time:%Y-%m-%d %H:%M} UTC"),
+        ("file", f"{format_bytes(weights.size_bytes)}, added {weights.create_time:%Y-%m-%d %H:%M} UTC"),
         ("source", weights.file),
         *_quantization_rows(weights),
         *(("note", note) for note in weights.notes),
@@ -347,7 +347,8 @@ def _onnx_rows(weights: CustomWeights) -> list[tuple[str, str]]:
     outputs += f", from {' and '.join(recipe.output_names)}" if recipe.output_names else ""
     outputs += f"; embedding from {recipe.embedding_name}" if recipe.embedding_name else ""
     batch = f"batches of {graph.batch_size}" if graph.batch_size else "any batch size"
-    cost = f"{weights.item_milliseconds:.0f} ms per image on one CPU thread, {gib(weights.memory_bytes)} of memory"
+    memory = format_bytes(weights.memory_bytes)
+    cost = f"{weights.item_milliseconds:.0f} ms per image on one CPU thread, {memory} of memory"
     return [
         ("input", _onnx_input(weights.preprocessing)),
         ("outputs", outputs),

@@ -14,7 +14,7 @@ from zoofleet._cli.deletion_costs import deletion_costs
 from zoofleet._cli.listing import AsJson, print_fields, print_json, print_list
 from zoofleet._cli.options import Address
 from zoofleet._runs.cluster import connect
-from zoofleet._terminal.console import ago, escape, gib, state, stdout, table
+from zoofleet._terminal.console import ago, escape, format_bytes, state, stdout, table
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.names import worker_name
 from zoofleet.errors import WorkerNotFoundError, ZoofleetError
@@ -103,7 +103,7 @@ def _cells(worker: Worker) -> tuple[str, ...]:
         f"{worker.inflight_items}/{worker.max_inflight_items}",
         str(worker.item_count),
         f"[red]{worker.error_count}[/]" if worker.error_count else "0",
-        gib(worker.resident_bytes),
+        format_bytes(worker.resident_bytes),
         _of_device(worker),
         escape(", ".join(loaded.model for loaded in worker.loaded_models)),
         ago(worker.batch_start_time),

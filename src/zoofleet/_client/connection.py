@@ -179,7 +179,7 @@ async def responses(call: grpc.aio.UnaryStreamCall[Any, _R]) -> AsyncGenerator[_
         call.cancel()
 
 
-def taken(joiner: Joiner[_W], response: Any) -> list[_W]:
+def joined_results(joiner: Joiner[_W], response: Any) -> list[_W]:
     """Feed a gRPC response to `joiner`, which reassembles results that arrive in parts and unpacks batches.
 
     Returns:

@@ -12,7 +12,7 @@ import pyarrow as pa
 from pyarrow import parquet as pq
 
 from zoofleet._outputs.delta.log import DataFile, Snapshot
-from zoofleet._outputs.delta.log_copy import damage
+from zoofleet._outputs.delta.log_copy import as_table_errors
 from zoofleet._outputs.output_tables import OutputReader
 from zoofleet._tracking.periods import MICRO
 from zoofleet._tracking.selection import Selection
@@ -125,7 +125,7 @@ class _TableRows:
 
         Strings stay dictionary-encoded, and unused fields are not read.
         """
-        with self._snapshot.open(file) as opened, damage(file.name):
+        with self._snapshot.open(file) as opened, as_table_errors(file.name):
             metadata = pq.read_metadata(opened)
             places = {metadata.schema.column(place).path: place for place in range(metadata.num_columns)}
             groups = [

@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc.aio
 
-from zoofleet._client.connection import responses, taken
+from zoofleet._client.connection import joined_results, responses
 from zoofleet._client.retry import Backoff
 from zoofleet._outputs.downloads import Downloads
 from zoofleet._values.attachments import FileJoiner, FilePart, deserializer
@@ -66,7 +66,7 @@ class ResultReader:
                     continue
                 backoff.progress()
                 is_heartbeat = response.WhichOneof("message") is None
-                if is_heartbeat or not (results := taken(joiner, response)):
+                if is_heartbeat or not (results := joined_results(joiner, response)):
                     continue
                 if downloads is not None:
                     downloads.require(self._name, results)

@@ -53,12 +53,12 @@ from zoofleet._values.tasks import Task
 from zoofleet._values.verdict import why_incomplete
 from zoofleet._values.video import FrameResults, Tasks, VideoTask, tasks_of
 from zoofleet._wire import time_zones
-from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending, typed_errors
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.levels import EXTENDED, LEVEL, field_for, level_of, needs_level, unsupported
 from zoofleet._wire.limits import BATCH_ITEMS, BATCHES_KEY
 from zoofleet._wire.parts import completed, cut, pack
-from zoofleet._wire.tracing import Carried, called
+from zoofleet._wire.tracing import TraceMetadata, client_span
 from zoofleet.errors import (
     DeadlineExceededError,
     FailedPreconditionError,
@@ -165,7 +165,7 @@ class JobsCalls(WeightsCalls):
         optional(int, priority=priority, max_item_retries=max_item_retries)
         optional(float, ttl=ttl, max_error_share=max_error_share)
         tasks = await self._added.tasks(tasks, tenant)
-        items = _behind(url) if isinstance(url := url_as_uri(items), Uri) else items
+        items = _items_of_url(url) if isinstance(url := url_as_uri(items), Uri) else items
         if isinstance(items, str | os.PathLike):
             outputs = [*skip_done, *([output.uri] if output else [])]
             items = await asyncio.to_thread(folder_items, os.fspath(items), tasks, outputs)
@@ -229,7 +229,7 @@ class JobsCalls(WeightsCalls):
         resumption = Resumption(Backoff(0 if is_passing else self._retry_timeout), is_new=request_id is None)
         while True:
             try:
-                with called("zoofleet.v1.Jobs/CreateJob") as metadata, needs_level(job):
+                with client_span("zoofleet.v1.Jobs/CreateJob") as metadata, needs_level(job):
                     if isinstance(sent, Manifest):
                         created = await self._send_manifest(spec, sent, skipper, metadata)
                     else:
@@ -238,7 +238,7 @@ class JobsCalls(WeightsCalls):
             except OtherItemsError:
                 if is_passing:  # an iterator cannot be restarted, so the items already read are lost
                     raise
-                resumption.wanted = False
+                resumption.should_resume = False
             except ZoofleetError as error:
                 # A scheduler that is too old to know the field `strict_job` sees a job with 0 tasks.
                 if spec.strict_job.tasks and str(error).startswith("0 tasks"):
@@ -282,7 +282,7 @@ class JobsCalls(WeightsCalls):
         return list(job.tasks)
 
     async def _send_manifest(
-        self, spec: jobs_pb2.JobSpec, manifest: Manifest, skipper: Skipper, metadata: Carried
+        self, spec: jobs_pb2.JobSpec, manifest: Manifest, skipper: Skipper, metadata: TraceMetadata
     ) -> jobs_pb2.Job:
         requests = (
             jobs_pb2.CreateJobRequest(spec=spec, accepts_batches=True),
@@ -297,7 +297,7 @@ class JobsCalls(WeightsCalls):
         items: Iterable[ItemSource | vision_pb2.Item] | AsyncIterable[ItemSource],
         skipper: Skipper,
         resumption: Resumption,
-        metadata: Carried,
+        metadata: TraceMetadata,
     ) -> jobs_pb2.Job:
         loop = asyncio.get_running_loop()
 
@@ -321,7 +321,7 @@ class JobsCalls(WeightsCalls):
                     jobs_pb2.CreateJobRequest(spec=spec, accepts_batches=True, accepts_resume=True, is_short=is_short)
                 )
                 if not is_short:
-                    await asyncio.wait((answered,), timeout=resumption.patience)
+                    await asyncio.wait((answered,), timeout=resumption.metadata_timeout)
                 last: jobs_pb2.CreateJobRequest | None = None
                 if count := await resumption.skip(reader, _metadata(answered)):
                     last = jobs_pb2.CreateJobRequest(resume_after=count)
@@ -338,7 +338,7 @@ class JobsCalls(WeightsCalls):
                     last.last = True
                     await call.write(last)
                 await call.done_writing()
-            except HAS_ENDED:
+            except WRITE_AFTER_END_ERRORS:
                 pass  # awaiting the call below raises the reason why it ended
             except BaseException:
                 call.cancel()
@@ -719,7 +719,7 @@ def _checked(name: object) -> str:
     return name
 
 
-def _behind(url: Uri) -> list[Uri] | Manifest:
+def _items_of_url(url: Uri) -> list[Uri] | Manifest:
     """Return a job's items for a single URL: one item if it names an image, or else a manifest."""
     return [url] if kind_of(url.uri.partition("?")[0]) is FileKind.IMAGE else Manifest(url.uri)
 

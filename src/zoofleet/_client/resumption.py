@@ -12,10 +12,10 @@ from zoofleet._wire.limits import BATCH_ITEMS
 from zoofleet._wire.uploads import Staged
 from zoofleet.errors import AbortedError, AlreadyExistsError, ZoofleetError
 
-_FIRST_PATIENCE: Final = 0.05
+_FIRST_METADATA_TIMEOUT: Final = 0.05
 """Seconds that a new upload waits for the server's initial metadata, which says whether it accepts batches."""
 
-_PATIENCE: Final = 1.0
+_METADATA_TIMEOUT: Final = 1.0
 """Seconds that a retried upload waits for the server's initial metadata, which lists the items already stored.
 
 Current servers send the metadata immediately. Old ones send none, so the wait needs a timeout.
@@ -41,7 +41,7 @@ class Resumption:
     """
 
     def __init__(self, backoff: Backoff, *, is_new: bool) -> None:
-        self.wanted = True
+        self.should_resume = True
         """Whether the next attempt resumes after the stored items, instead of starting from the first."""
         self.may_find = not is_new
         """Whether a server may already have stored some of the upload's items, from an earlier attempt or call."""
@@ -50,9 +50,9 @@ class Resumption:
         self._aborted = 0
 
     @property
-    def patience(self) -> float:
+    def metadata_timeout(self) -> float:
         """Seconds that the next attempt waits for the server's initial metadata."""
-        return _PATIENCE if self.may_find else _FIRST_PATIENCE
+        return _METADATA_TIMEOUT if self.may_find else _FIRST_METADATA_TIMEOUT
 
     async def after(self, error: ZoofleetError) -> None:
         """Record a failed attempt, and sleep until the next one.
@@ -65,7 +65,7 @@ class Resumption:
         """
         self.may_find = True
         self._aborted = self._aborted + 1 if isinstance(error, AbortedError) else 0
-        self.wanted = self._aborted < _MAX_ABORTED
+        self.should_resume = self._aborted < _MAX_ABORTED
         await self._backoff.pause(error)
 
     def note_sent(self, count: int) -> None:
@@ -84,7 +84,7 @@ class Resumption:
             OtherItemsError: the server has stored different items.
             ZoofleetError: an item cannot be read.
         """
-        staged = Staged.find(metadata) if self.wanted else None
+        staged = Staged.find(metadata) if self.should_resume else None
         if staged is None:
             return 0
         digest, left = "", staged.items

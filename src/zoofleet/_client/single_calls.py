@@ -11,15 +11,15 @@ from typing import Any, Final
 
 import grpc
 
-from zoofleet._client.connection import taken
+from zoofleet._client.connection import joined_results
 from zoofleet._client.retry import Backoff
 from zoofleet._values.results import Result
-from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending, typed_errors
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.levels import check_confirmed, level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner, cut
-from zoofleet._wire.tracing import Carried
+from zoofleet._wire.tracing import TraceMetadata
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
@@ -48,7 +48,9 @@ class SingleCalls:
         self._retry_timeout = retry_timeout
         self._idle: dict[tuple[TaskKind, bytes], list[_OpenStream]] = {}
 
-    async def run(self, kind: TaskKind, task: vision_pb2.Task, item: vision_pb2.Item, metadata: Carried = ()) -> Result:
+    async def run(
+        self, kind: TaskKind, task: vision_pb2.Task, item: vision_pb2.Item, metadata: TraceMetadata = ()
+    ) -> Result:
         """Return the result of a task on one item.
 
         Args:
@@ -164,10 +166,10 @@ class _OpenStream:
                     await self._call.write(self._kind.request(task=self._task))
                 for request in cut(self._kind.request, item):
                     await self._call.write(request)
-            except HAS_ENDED:
+            except WRITE_AFTER_END_ERRORS:
                 pass  # the read below raises the reason why the stream ended
             while (response := await self._call.read()) is not grpc.aio.EOF:
-                for result in taken(self._joiner, response):
+                for result in joined_results(self._joiner, response):
                     if not result.HasField("error"):
                         check_confirmed(self._level, result)
                     return Result.from_proto(result)

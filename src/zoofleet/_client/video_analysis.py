@@ -13,17 +13,17 @@ from typing import Any, BinaryIO, Self, TypeAlias
 
 import grpc
 
-from zoofleet._client.connection import taken
+from zoofleet._client.connection import joined_results
 from zoofleet._client.items import Uri
 from zoofleet._client.pinning import Pins
 from zoofleet._client.retry import Backoff
 from zoofleet._media.sources import read_error
 from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary
-from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending, typed_errors
 from zoofleet._wire.levels import check_confirmed, level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES, PART_BYTES
 from zoofleet._wire.parts import Joiner
-from zoofleet._wire.tracing import called
+from zoofleet._wire.tracing import client_span
 from zoofleet._wire.traffic import size_metadata
 from zoofleet.errors import InvalidMediaError, UnavailableError
 from zoofleet.v1 import vision_pb2
@@ -107,7 +107,7 @@ class AsyncVideoAnalysis:
                     shift.restart()
 
     async def _attempt(self) -> AsyncGenerator[vision_pb2.FrameResults]:
-        with _reader(self._video) as read, called("zoofleet.v1.Vision/AnalyzeVideo") as traced:
+        with _reader(self._video) as read, client_span("zoofleet.v1.Vision/AnalyzeVideo") as traced:
             metadata = (*(traced or ()), *size_metadata(_size(self._video)))
             call = self._open_call(metadata=metadata) if metadata else self._open_call()
             writer = asyncio.create_task(_send_video(call, self._header, read))
@@ -142,7 +142,7 @@ class AsyncVideoAnalysis:
         elif which == "summary":
             self.summary = VideoSummary.from_proto(response.summary)
         else:
-            return taken(joiner, response)
+            return joined_results(joiner, response)
         return []
 
 
@@ -190,7 +190,7 @@ async def _send_video(
         while data := await asyncio.to_thread(read):
             await call.write(vision_pb2.AnalyzeVideoRequest(data=data))
         await call.done_writing()
-    except HAS_ENDED:
+    except WRITE_AFTER_END_ERRORS:
         return  # reading the call raises the reason why it ended
     except OSError as error:
         call.cancel()

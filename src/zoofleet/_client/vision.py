@@ -34,7 +34,7 @@ from zoofleet._values.tasks import (
 )
 from zoofleet._values.video import Tasks, VideoTask, tasks_of
 from zoofleet._wire.kinds import TaskKind
-from zoofleet._wire.tracing import called
+from zoofleet._wire.tracing import client_span
 from zoofleet.errors import DataLossError, DeadlineExceededError, InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 
@@ -351,7 +351,7 @@ class VisionCalls(WeightsCalls):
         item = await read_item(source)
         (task,) = await self._added.tasks([task])
         kind = _kind_of(task)
-        with called(kind.path[1:], task.model) as metadata:
+        with client_span(kind.path[1:], task.model) as metadata:
             return await self._single_calls.run(kind, task.to_proto(), item, metadata)
 
     def stream(

@@ -8,18 +8,18 @@ from typing import Any
 
 import grpc
 
-from zoofleet._client.connection import taken
+from zoofleet._client.connection import joined_results
 from zoofleet._client.items import ItemReader, ItemSource
 from zoofleet._client.pinning import Pins
 from zoofleet._client.retry import Backoff
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task
-from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending, typed_errors
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.levels import check_confirmed, level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
 from zoofleet._wire.parts import Joiner, cut, pack
-from zoofleet._wire.tracing import Carried, called
+from zoofleet._wire.tracing import TraceMetadata, client_span
 from zoofleet.errors import InvalidArgumentError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
@@ -60,7 +60,7 @@ class VisionStream:
         self._results: asyncio.Queue[Result | None] = asyncio.Queue(maxsize=16)
         self._takes_batches = False
         """Whether the server has sent a batch on the current call, which shows that it also accepts batches."""
-        self._metadata: Carried = ()
+        self._metadata: TraceMetadata = ()
 
     async def results(self) -> AsyncGenerator[Result]:
         """Yield the results, one for each item, as they become ready.
@@ -69,7 +69,7 @@ class VisionStream:
             ZoofleetError: the stream as a whole failed.
         """
         self._items = ItemReader(self._sources)
-        with called(self._kind.path[1:], self._task.model) as self._metadata:
+        with client_span(self._kind.path[1:], self._task.model) as self._metadata:
             driver = asyncio.create_task(self._drive())
             try:
                 while (result := await self._results.get()) is not None:
@@ -126,7 +126,7 @@ class VisionStream:
                     await call.write(request)
                 items = []
             await call.done_writing()
-        except HAS_ENDED:
+        except WRITE_AFTER_END_ERRORS:
             return  # the reader task raises the reason why the call ended
 
     def _requests(self, items: Sequence[vision_pb2.Item]) -> Iterator[Any]:
@@ -175,7 +175,7 @@ class VisionStream:
         with typed_errors(Ending(call)):
             async for response in call:
                 self._takes_batches |= response.HasField("batch")
-                for result in taken(joiner, response):
+                for result in joined_results(joiner, response):
                     await self._answer(result)
 
     async def _answer(self, proto: vision_pb2.Result) -> None:

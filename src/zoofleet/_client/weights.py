@@ -37,7 +37,7 @@ from zoofleet._values.weights import (
     preprocessing_to_proto,
     recipe_to_proto,
 )
-from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending, typed_errors
 from zoofleet._wire.levels import field_for, needs_level, unsupported
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import (
@@ -318,7 +318,7 @@ class WeightsCalls(Connection):
         call = self._weights.AddWeights()
         try:
             with needs_level(spec), typed_errors(Ending(call)):
-                with suppress(*HAS_ENDED):  # reading the call raises the reason why it ended
+                with suppress(*WRITE_AFTER_END_ERRORS):  # reading the call raises the reason why it ended
                     await call.write(models_pb2.AddWeightsRequest(**field_for("spec", spec)))
                 async for response in call:
                     if response.HasField("weights"):
@@ -433,7 +433,7 @@ def _write_images(
 
 
 async def _send(call: Any, file: BinaryIO, size: int, report: _Progress) -> None:
-    with suppress(*HAS_ENDED):
+    with suppress(*WRITE_AFTER_END_ERRORS):
         while data := await asyncio.to_thread(file.read, PART_BYTES):
             await call.write(models_pb2.AddWeightsRequest(data=data))
             report("uploading", file.tell(), size)

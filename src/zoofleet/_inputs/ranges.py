@@ -338,7 +338,7 @@ class RangeReader:
                 if isinstance(entry, Embedded):
                     item = self._embedded_item(uri, entry, selection)
                 else:
-                    item = self._other_item(uri, entry) if selection.keeps(entry) else None
+                    item = self._other_item(uri, entry) if selection.admit(entry) else None
                 if item is not None:
                     self._place = place
                     yield item
@@ -354,7 +354,7 @@ class RangeReader:
             stored = plain_source_field(item_id, name, version)
         else:
             item = entry.without_media()
-            if not selection.keeps(ManifestItem(item_id, item)):
+            if not selection.admit(ManifestItem(item_id, item)):
                 return None
             item.media.add(data=b"" if is_small else content)
             if (staged := StagedItem.of(item_id, item, self._max_item_bytes)).status:
@@ -407,7 +407,7 @@ class RangeReader:
         is_plain = len(message.ListFields()) == len(message.media) == 1 and len(item.stored) <= self._max_item_bytes
         if is_plain and (uri := message.media[0].uri):
             return RangeItem(item.item_id, item.stored + selection.source_field(item.item_id, uri), *item[2:])
-        selection.keeps(ManifestItem(item.item_id, message, uris=[media.uri for media in message.media]))
+        selection.admit(ManifestItem(item.item_id, message, uris=[media.uri for media in message.media]))
         staged = StagedItem.of(item.item_id, message, self._max_item_bytes)
         return item._replace(stored=staged.data, status=staged.status)
 
@@ -445,7 +445,7 @@ class _Members:
 
 
 def _place_of(shard: int, entry: Embedded | ManifestItem) -> RangeCursor:
-    """Return the cursor of a member. Call this before `Selection.keeps`, which changes the entry's version."""
+    """Return the cursor of a member. Call this before `Selection.admit`, which changes the entry's version."""
     if isinstance(entry, Embedded):
         version = entry.version
     else:

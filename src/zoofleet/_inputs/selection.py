@@ -62,10 +62,10 @@ class Selection:
         before = skipped.by_reason
         self.counts = counts = Counter({reason: count for reason, count in before.items() if reason in DONE_REASONS})
         for place, entry in enumerate(entries):
-            if self.keeps(entry, may_skip=bool(place) or not keep_first):
+            if self.admit(entry, may_skip=bool(place) or not keep_first):
                 yield replace(entry, skipped=self.with_done(entry.skipped)) if counts else entry
 
-    def keeps(self, entry: ManifestItem, *, may_skip: bool = True) -> bool:
+    def admit(self, entry: ManifestItem, *, may_skip: bool = True) -> bool:
         """Return whether an entry must run, and if so set `Item.source` to the name and version of its file.
 
         With `may_skip`, an entry whose results are in an earlier output is counted in `counts`, and gives False. An

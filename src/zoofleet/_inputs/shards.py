@@ -139,7 +139,7 @@ class Shards:
                 yield Embedded(item_id, name, content_version(content), columns, content, member)
                 continue
             else:
-                item = self._noted(uri, content) if isinstance(content, DataLossError) else content
+                item = self._record_damage(uri, content) if isinstance(content, DataLossError) else content
             yield ManifestItem(item_id, item, *self._place(uri, member), uris, columns, member)
 
     def _place(self, uri: str, member: Member) -> tuple[SkipCounts, Cursor]:
@@ -175,7 +175,7 @@ class Shards:
             except ChoiceError as error:
                 raise InvalidArgumentError(f"shard {shown(uri)}: {error}") from None
 
-    def _noted(self, uri: str, damage: DataLossError) -> DataLossError:
+    def _record_damage(self, uri: str, damage: DataLossError) -> DataLossError:
         message = f"{without_login(location(uri))}: {damage}"[:1000]
         if len(self.damaged) < _NAMED_DAMAGES and message not in self.damaged:
             self.damaged.append(message)

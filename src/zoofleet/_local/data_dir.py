@@ -45,7 +45,7 @@ def try_lock(file: BinaryIO | int) -> bool:
 
 
 @contextmanager
-def usable(data_dir: Path) -> Iterator[None]:
+def explain_os_errors(data_dir: Path) -> Iterator[None]:
     """Convert an OSError in the block into a FailedPreconditionError that explains how to fix the directory."""
     try:
         yield
@@ -54,7 +54,7 @@ def usable(data_dir: Path) -> Iterator[None]:
 
 
 def _open(data_dir: Path, name: str) -> BinaryIO:
-    with usable(data_dir):
+    with explain_os_errors(data_dir):
         data_dir.mkdir(parents=True, exist_ok=True)
         return (data_dir / name).open("a+b", buffering=0)
 
@@ -67,10 +67,10 @@ def _owner(lock: BinaryIO) -> tuple[str, str]:
 
 
 @contextmanager
-def turn(data_dir: Path) -> Iterator[None]:
+def turn_lock(data_dir: Path) -> Iterator[None]:
     """Hold the directory's `turn.lock` during the block, first waiting for any other process to release it."""
     with _open(data_dir, "turn.lock") as lock:
-        with usable(data_dir):
+        with explain_os_errors(data_dir):
             fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
@@ -83,7 +83,7 @@ def locked(data_dir: Path) -> Iterator[BinaryIO]:
     holds the lock, or the directory is not writable.
     """
     with _open(data_dir, "up.lock") as lock:
-        with turn(data_dir):
+        with turn_lock(data_dir):
             if not try_lock(lock):
                 raise FailedPreconditionError(
                     f"another 'zoofleet up' (pid {_owner(lock)[0]}) is using {data_dir}; "
@@ -101,10 +101,10 @@ def locked(data_dir: Path) -> Iterator[BinaryIO]:
 
 def running_address(data_dir: Path) -> str:
     """Return the address of the `zoofleet up` that uses the directory. Empty if there is none or it wrote none."""
-    with usable(data_dir):
+    with explain_os_errors(data_dir):
         if not data_dir.is_dir():
             return ""
-    with turn(data_dir), _open(data_dir, "up.lock") as lock:
+    with turn_lock(data_dir), _open(data_dir, "up.lock") as lock:
         return "" if try_lock(lock) else _owner(lock)[1]
 
 

@@ -87,7 +87,7 @@ class Program:
             code = await self._run_once()
             if self._ending.is_set():
                 return
-            how = _launcher.ending(code)
+            how = _launcher.describe_exit(code)
             if not ready.is_set():
                 say(self._console, f"{self.name} exited during startup ({how})", "red")
                 return

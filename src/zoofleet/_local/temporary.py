@@ -39,7 +39,7 @@ _KEPT_SECONDS: Final = 7 * 86400
 _STOP_SECONDS: Final = 10.0
 """Seconds to wait for an earlier cluster to stop before resuming its jobs, in case its command was just killed."""
 
-_OF_UP_ALONE: Final = frozenset(
+_IGNORED_VARIABLES: Final = frozenset(
     f"ZOOFLEET_{name}"
     for name in (
         *("REDIS_URL", "BLOB_URI", "CALLERS", "POOL"),
@@ -148,7 +148,7 @@ class TemporaryCluster:
 
 
 def _start_up(folder: Path, shared: Path, lock: int) -> subprocess.Popen[bytes]:
-    environment = {name: value for name, value in os.environ.items() if name not in _OF_UP_ALONE} | _NO_DRAINING
+    environment = {name: value for name, value in os.environ.items() if name not in _IGNORED_VARIABLES} | _NO_DRAINING
     environment["ZOOFLEET_SHARED_DATA_DIR"] = str(shared)
     environment["ZOOFLEET_SHARED_BLOB_URI"] = os.environ.get("ZOOFLEET_BLOB_URI") or str(shared / "blobs")
     environment.setdefault("ZOOFLEET_TABLE_COMMIT_INTERVAL", "10")
@@ -173,9 +173,9 @@ def _own_directory(parent: Path, continues: Callable[[str], bool], stack: ExitSt
     Unused directories that are not preserved, such as those of killed commands, are deleted. When `stack` closes, the
     returned directory is deleted too, unless it is preserved.
     """
-    from zoofleet._local.data_dir import try_lock, turn, usable
+    from zoofleet._local.data_dir import explain_os_errors, try_lock, turn_lock
 
-    with usable(parent), turn(parent):
+    with explain_os_errors(parent), turn_lock(parent):
         kept = None
         for folder in filter(Path.is_dir, parent.iterdir()):
             with suppress(OSError):

@@ -55,7 +55,10 @@ _CALLERS: Final = SchedulerConfig.describe("callers").variable
 _URI_PREFIXES: Final = tuple(config.describe("uri_prefixes").variable for config in (SchedulerConfig, WorkerConfig))
 _OUTPUT_PREFIXES: Final = SchedulerConfig.describe("output_prefixes").variable
 _WEBHOOK_PREFIXES: Final = SchedulerConfig.describe("webhook_prefixes").variable
-_OF_OTHER_CLUSTERS: Final = ("ZOOFLEET_TOKEN", *(setting.variable for setting in settings_of(SecuritySettings)))
+_REMOTE_CREDENTIAL_VARIABLES: Final = (
+    "ZOOFLEET_TOKEN",
+    *(setting.variable for setting in settings_of(SecuritySettings)),
+)
 """Credential and security variables that are hidden from the children.
 
 They are meant for remote clusters. A local cluster identifies its callers by their OS user instead.
@@ -243,7 +246,7 @@ class _Cluster:
         self._stop = asyncio.Event()
         self._interrupts = 0
         settings = _with_workers_access(_for_own_user(shares_queue=config.redis_url is not None) | os.environ)
-        settings = {name: value for name, value in settings.items() if name not in _OF_OTHER_CLUSTERS}
+        settings = {name: value for name, value in settings.items() if name not in _REMOTE_CREDENTIAL_VARIABLES}
         prefixes = [word for path in config.output_dirs for word in ("--output-prefix", path.as_uri())]
         page = ["--status-address", status_address] if status_address else []
         self._scheduler = Program(
@@ -259,7 +262,7 @@ class _Cluster:
         for i, device in enumerate(devices):
             name = f"worker-{i}" if len(devices) > 1 else "worker"
             arguments = ["worker", "--scheduler", address, "--address", "127.0.0.1:0", "--device", device]
-            arguments += _share(device, devices, config.threads) + _metrics(config, i + 1)
+            arguments += _resource_options(device, devices, config.threads) + _metrics(config, i + 1)
             self._workers.append(Program(console, name, _COLORS[i % len(_COLORS)], arguments, environment))
 
     async def run(self, redis: RedisServer | None, config: UpConfig) -> int:
@@ -286,10 +289,12 @@ class _Cluster:
             if config.ready_file is not None:
                 config.ready_file.unlink(missing_ok=True)
             await self._end(
-                [running[worker] for worker in self._workers], self._workers, _patience(WorkerConfig.describe("grace"))
+                [running[worker] for worker in self._workers],
+                self._workers,
+                _kill_timeout(WorkerConfig.describe("grace")),
             )
-            patience = _patience(SchedulerConfig.describe("shutdown_grace"))
-            await self._end([running[self._scheduler]], [self._scheduler], patience)
+            kill_timeout = _kill_timeout(SchedulerConfig.describe("shutdown_grace"))
+            await self._end([running[self._scheduler]], [self._scheduler], kill_timeout)
             await asyncio.gather(watch, guard, stop, return_exceptions=True)
         return 1 if failed else 0
 
@@ -302,12 +307,12 @@ class _Cluster:
             for program in (*self._workers, self._scheduler):
                 program.signal(signal.SIGKILL)
 
-    async def _end(self, tasks: list[asyncio.Task[None]], programs: list[Program], patience: float) -> None:
-        """Stop programs; after `patience` seconds, or a second interrupt, kill them."""
+    async def _end(self, tasks: list[asyncio.Task[None]], programs: list[Program], kill_timeout: float) -> None:
+        """Stop programs; after `kill_timeout` seconds, or a second interrupt, kill them."""
         number = signal.SIGTERM if self._interrupts < 2 else signal.SIGKILL
         for program in programs:
             program.signal(number)
-        _, late = await asyncio.wait(tasks, timeout=patience)
+        _, late = await asyncio.wait(tasks, timeout=kill_timeout)
         if late:
             for program in programs:
                 program.signal(signal.SIGKILL)
@@ -345,7 +350,7 @@ class _Cluster:
         examples.append("  zoofleet workers list", "bold")
         if self._http_address is not None:
             examples.append(f"\n  curl -F image=@cat.jpg {self._http_address}/v1/models/resnet50:predict", "bold")
-        where = f"jobs in {config.data_dir if config.redis_url is None else _public(config.redis_url)}"
+        where = f"jobs in {config.data_dir if config.redis_url is None else _redacted_url(config.redis_url)}"
         self._console.print()
         self._console.print(
             Text.assemble(("✓ ready ", "bold green"), (self._address, "bold"), f"  {self._worker_words()}, {where}"),
@@ -384,7 +389,7 @@ def _with_workers_access(variables: dict[str, str]) -> dict[str, str]:
     return defaults | variables
 
 
-def _share(device: str, devices: list[str], threads: int | None) -> list[str]:
+def _resource_options(device: str, devices: list[str], threads: int | None) -> list[str]:
     """Return the command-line options that give a worker on `device` its share of the cores and device memory.
 
     Workers on the same device share its memory. Unless `threads` is given, CPU workers divide all cores among
@@ -412,13 +417,13 @@ def _metrics(config: UpConfig, place: int) -> list[str]:
     return ["--metrics-address", f"{host}:{int(port) and int(port) + place}"]
 
 
-def _patience(grace: Setting) -> float:
+def _kill_timeout(grace: Setting) -> float:
     """Return the seconds between SIGTERM and SIGKILL for a program whose grace period is the setting `grace`."""
     with suppress(ValueError):  # the program has already reported the invalid value and exited
         return parse_duration(os.environ.get(grace.variable) or str(grace.default)) + _AFTER_GRACE
     return _AFTER_GRACE
 
 
-def _public(url: str) -> str:
+def _redacted_url(url: str) -> str:
     """Return a Redis URL without its user, password and query, which may all be secret."""
     return re.sub(r"(?<=://)[^/]*@", "", url.partition("?")[0])

@@ -45,7 +45,7 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 
-__all__ = ["Source", "check_exported", "fetch_checkpoint", "library_of", "open_source"]
+__all__ = ["Source", "fetch_checkpoint", "library_of", "open_source", "reject_if_export_needed"]
 
 _HUB: Final = re.compile(
     r"hf://(?P<repo>[\w.-]+/[\w.-]+)(?:@(?P<revision>(?:refs/(?:pr|convert)/)?[^/]+))?(?:/(?P<file>.*))?"
@@ -109,7 +109,7 @@ def _fetch(text: str, folder: Path, report: download.Report) -> Checkpoint:
     scheme = _scheme(text)
     if scheme == "hf":
         with _hub(text, folder, report) as repo:
-            check_exported(repo)
+            reject_if_export_needed(repo)
             path, config = _locate(repo.name, repo.fetch, repo.files, folder)
             return _with_notes(described(path, repo.origin, config), repo)
     if scheme in ("", "file"):
@@ -150,7 +150,7 @@ def library_of(source: Source) -> str:
         return ""
 
 
-def check_exported(source: Source, *, as_onnx: bool = False) -> None:
+def reject_if_export_needed(source: Source, *, as_onnx: bool = False) -> None:
     """Raise InvalidArgumentError if a folder has a transformers model, which needs `zoofleet models export` first.
 
     Models from timm, and those with their own code (`auto_map`), are rejected only with `as_onnx`.
@@ -283,7 +283,7 @@ def _from_disk(path: Path, folder: Path) -> Checkpoint:
     source = _folder_of(path)
     name = source.name
     try:
-        check_exported(source)
+        reject_if_export_needed(source)
         found, config = _locate(name, source.fetch, source.files, folder)
     except LookupError as error:
         raise NotFoundError(f"cannot read {path}: {error}") from None
@@ -310,7 +310,7 @@ def checkpoint_name(source: Source) -> str:
     return source.name or _only_checkpoint(source.fetch, source.files)
 
 
-def as_whole(source: Source) -> Source:
+def as_folder_source(source: Source) -> Source:
     """If a source names the file that its library would load from the folder by default, return the folder's source.
 
     Otherwise, return the source unchanged.

@@ -21,7 +21,7 @@ from zoofleet._catalog.file_names import FileName
 from zoofleet._model_files.candidates import MODEL_SUFFIXES, SHARD
 from zoofleet._model_files.checkpoints import (
     Source,
-    as_whole,
+    as_folder_source,
     checkpoint_name,
     fetch_checkpoint,
     library_of,
@@ -94,7 +94,7 @@ def identify(
         if is_onnx:
             found = _of_onnx(location, source, chosen, folder)
         else:
-            found = _of_checkpoint(location, as_whole(source), chosen, folder, report)
+            found = _of_checkpoint(location, as_folder_source(source), chosen, folder, report)
         notes = source.notes_on(chosen, MODEL_SUFFIXES)
     if source.is_local:
         file = str(Path(source.origin, chosen))
@@ -152,7 +152,7 @@ def _of_onnx(location: str, source: Source, chosen: str, folder: Path) -> ModelF
     if not builder:
         source.notes_on(chosen, MODEL_SUFFIXES)  # raises if a newer file exists, which is the more useful error
         builders = "onnx_classifier, onnx_detector, onnx_segmenter or onnx_tensors"
-        raise _undecided(location, f"what its outputs mean; BUILDER is {builders}")
+        raise _unidentified_error(location, f"what its outputs mean; BUILDER is {builders}")
     files = [path, *filter(None, [found.proof])]
     return ModelFiles(
         _name(location, source, chosen, files, repr(replace(found, notes=(), proof=None))), builder, False
@@ -173,7 +173,9 @@ def _of_checkpoint(location: str, source: Source, chosen: str, folder: Path, rep
             "source",
         )
     if not checkpoint.architecture:
-        raise _undecided(location, "its architecture; BUILDER is one of 'zoofleet models list'", checkpoint.path)
+        raise _unidentified_error(
+            location, "its architecture; BUILDER is one of 'zoofleet models list'", checkpoint.path
+        )
     if source.name and not builder:
         raise InvalidArgumentError(f"{source.name} must be exported; name its folder or repository", "source")
     files = [checkpoint.path, *filter(None, [source.fetch(_CONFIGS[0])])]
@@ -190,7 +192,7 @@ def add_command(location: str, model: str = "BUILDER@NAME") -> str:
     return f"zoofleet models add {model} {shell_word(uri_name(location) if '://' in location else location)}"
 
 
-def _undecided(location: str, unknown: str, checkpoint: Path | None = None) -> InvalidArgumentError:
+def _unidentified_error(location: str, unknown: str, checkpoint: Path | None = None) -> InvalidArgumentError:
     if checkpoint is not None and _is_of_ultralytics(checkpoint):
         return InvalidArgumentError(
             f"this is a checkpoint of Ultralytics; run: yolo export model={shell_word(str(checkpoint))} format=onnx, "

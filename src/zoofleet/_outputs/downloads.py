@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from zoofleet._outputs.updates.result_file import naming
+from zoofleet._outputs.updates.result_file import errors_with_path
 from zoofleet._values.attachments import leaves_of, unpacked, unpacked_size
 from zoofleet.errors import DataLossError
 from zoofleet.v1 import vision_pb2
@@ -42,7 +42,7 @@ class Downloads:
         """Write a file atomically."""
         self._folder.mkdir(exist_ok=True)
         partial = self._folder / "partial"
-        with naming(partial):
+        with errors_with_path(partial):
             partial.write_bytes(data)
         partial.replace(self._path(name))
 

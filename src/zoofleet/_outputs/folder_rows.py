@@ -14,7 +14,7 @@ from zoofleet._outputs.downloads import Downloads, link
 from zoofleet._outputs.json_lines import result_line
 from zoofleet._outputs.records import array_record, attachment_name, attachment_of, frame_record
 from zoofleet._outputs.updates.identity import needs_by_source
-from zoofleet._outputs.updates.result_file import ResultFile, naming
+from zoofleet._outputs.updates.result_file import ResultFile, errors_with_path
 from zoofleet._outputs.updates.written_files import Checksum
 from zoofleet._values.outcomes.flow import stored_path
 from zoofleet._values.pictures import annotate
@@ -151,13 +151,13 @@ def _render_row(row: Row, sources: LocalSources) -> Record:
 def _save_attachment(outcome: Outcome, path: Path, folder: Path) -> dict[str, str]:
     """Save an outcome's label map or flow to `path`, and return {record key: path relative to `folder`}."""
     if (download := stored_path(outcome)) is not None:
-        with naming(path):
+        with errors_with_path(path):
             link(download, path)
         return {"flow": path.relative_to(folder).as_posix()}
     if (attachment := attachment_of(outcome)) is None:
         return {}
     key, _, data = attachment
-    with naming(path):
+    with errors_with_path(path):
         path.write_bytes(data)
     return {key: path.relative_to(folder).as_posix()}
 
@@ -171,6 +171,6 @@ def _draw(outcome: Outcome, source: Path, target: Path) -> dict[str, str]:
     except (OSError, ValueError, ZoofleetError) as error:
         return {"annotation_error": str(error)}
     picture.thumbnail((_MAX_PICTURE_SIDE, _MAX_PICTURE_SIDE))
-    with naming(target):
+    with errors_with_path(target):
         picture.save(target, quality=90)
     return {"annotated": name_in_record(target)}

@@ -32,7 +32,7 @@ TABLE_FILES: Final = "_zoofleet"
 """The subfolder of a Delta table for Zoofleet's other files, such as label maps. Delta's `VACUUM` does not delete from
 folders whose names begin with `_`."""
 
-BREATH: Final = 0.0001
+GIL_RELEASE_SECONDS: Final = 0.0001
 """Seconds that an encoding thread sleeps between results, to release the GIL. Otherwise the event loop's thread would
 wait 5 ms each time it needs the GIL."""
 
@@ -144,4 +144,4 @@ def with_files(
             write(File(record[key], content))
         yield record
         if attachment is not None or not count % 8:
-            time.sleep(BREATH)
+            time.sleep(GIL_RELEASE_SECONDS)

@@ -9,7 +9,7 @@ from pathlib import Path
 from zoofleet import FrameResults, Job
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.updates.done_items import done_count
-from zoofleet._terminal.console import counted, escape, fail, is_read_by_script, stdout, warn
+from zoofleet._terminal.console import counted, escape, is_read_by_script, print_error, stdout, warn
 from zoofleet._terminal.job_status import print_failures
 from zoofleet._values.verdict import why_incomplete
 
@@ -116,6 +116,6 @@ class Report:
         for each in self.saved:
             stdout().print(f"Saved {escape(each.content)} to [bold]{escape(str(each.location))}[/]", soft_wrap=True)
         if self.incomplete:
-            fail(f"the results are incomplete: {'; '.join(self.incomplete)}")
+            print_error(f"the results are incomplete: {'; '.join(self.incomplete)}")
         elif self.error_count:
-            fail(f"{self.error_count} of {counted(self.result_count, 'result')} failed")
+            print_error(f"{self.error_count} of {counted(self.result_count, 'result')} failed")

@@ -24,7 +24,7 @@ from zoofleet._runs.resuming import Resumed, resume
 from zoofleet._runs.stalled_counting import why_stalled
 from zoofleet._runs.strategy import Capabilities, Resume, Strategy, choose_strategy
 from zoofleet._runs.submission import Request, Submission, prepare
-from zoofleet._runs.tables import in_turn
+from zoofleet._runs.tables import queue_when_table_free
 from zoofleet._terminal.answers import Answers, print_folder_answers
 from zoofleet._terminal.console import detail, escape, is_read_by_script, notice, stderr, stdout, warn
 from zoofleet._terminal.job_status import WaitNotices
@@ -176,7 +176,7 @@ class _Runner:
         queue = partial(queue_jobs, self._client, resumed.skipping(self._submission), self._strategy, resumed.followed)
         try:
             waits = self._strategy.resume is Resume.TABLE and not self._submission.detach
-            return in_turn(self._client, queue) if waits else queue()
+            return queue_when_table_free(self._client, queue) if waits else queue()
         except NotSharedError:
             self._strategy = self._announced_strategy(replace(self._strategy.cluster, reads_local_files=False))
         except KeyboardInterrupt:

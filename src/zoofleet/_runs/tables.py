@@ -55,7 +55,7 @@ def with_prune_scope(output: Output, paths: Sequence[str], found: Selection) -> 
     return replace(output, prune_scope=scopes)
 
 
-def in_turn(client: Client, queue: Callable[[], _T]) -> _T:
+def queue_when_table_free(client: Client, queue: Callable[[], _T]) -> _T:
     """Call `queue` and return its result. If another job is still writing to the table, wait for it and try again."""
     while True:
         try:

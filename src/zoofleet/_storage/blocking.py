@@ -16,10 +16,10 @@ __all__ = ["Blocking"]
 _T = TypeVar("_T")
 
 _POLL_SECONDS: Final = 0.25
-_THREADS: Final = 32
+_MAX_IDLE_CURLS: Final = 32
 """Maximum idle `Curl` instances that are kept for reuse. Each thread with a request in progress uses one."""
 _CONNECTIONS_PER_THREAD: Final = 2
-"""Connections that each `Curl` keeps open. With `_THREADS`, this bounds the idle connections to all hosts."""
+"""Connections that each `Curl` keeps open. With `_MAX_IDLE_CURLS`, this bounds the idle connections to all hosts."""
 
 
 class Blocking:
@@ -83,7 +83,7 @@ class Blocking:
                 yield
         finally:
             curl.abort(transfer)
-            if len(self._idle) < _THREADS:
+            if len(self._idle) < _MAX_IDLE_CURLS:
                 self._idle.append(curl)
             else:
                 curl.close()

@@ -37,7 +37,7 @@ class Hosts:
 
     def allow(self, parts: SplitResult) -> bool:
         """Return whether a prefix allows the URI and its path has no `.` or `..` segment. Makes no DNS lookup."""
-        return not _climbs(parts.path) and any(self._allows(prefix, parts) for prefix in self._prefixes)
+        return not _has_dot_segment(parts.path) and any(self._allows(prefix, parts) for prefix in self._prefixes)
 
     def port(self, parts: SplitResult) -> int:
         """Return the URI's port, or its scheme's default port."""
@@ -117,7 +117,7 @@ def quoted(text: str) -> str:
     return quote(text, safe="%/:=&?~#+!$,;'@()*[]|^`{}<>\"\\", errors="surrogateescape")
 
 
-def _climbs(path: str) -> bool:
+def _has_dot_segment(path: str) -> bool:
     """Return whether a server might see a `.` or `..` segment in a path, such as after percent-decoding it."""
     while (decoded := unquote(path)) != path:
         path = decoded

@@ -50,7 +50,7 @@ class LocalFiles:
 
     def real_path(self, uri: str) -> str:
         """Return the path of a file or folder with symlinks resolved."""
-        return str(self._place(uri, self._path(uri)))
+        return str(self._resolve_allowed(uri, self._path(uri)))
 
     def read(self, uri: str, max_bytes: int) -> tuple[bytes, str]:
         """Return the bytes and the version of a regular file."""
@@ -85,7 +85,7 @@ class LocalFiles:
             with suppress(OSError):
                 descriptor = _open_without_links(path)
         if descriptor is None:
-            descriptor = _open_without_links(os.fsencode(self._place(uri, self._path(uri))))
+            descriptor = _open_without_links(os.fsencode(self._resolve_allowed(uri, self._path(uri))))
         status = os.fstat(descriptor)
         if not stat.S_ISREG(mode := status.st_mode):
             os.close(descriptor)
@@ -99,7 +99,7 @@ class LocalFiles:
         folder, pattern = split_pattern(uri)
         # A percent-encoded `*`, `?` or `[` is a literal character, not a wildcard.
         pattern = re.sub("%(2A|3F|5B)", lambda sign: f"[{unquote(sign[0])}]", pattern, flags=re.IGNORECASE)
-        top = self._place(folder, self._path(folder))
+        top = self._resolve_allowed(folder, self._path(folder))
         before = top.stat()
 
         def names(below: str, first: str) -> Iterator[str]:
@@ -124,21 +124,21 @@ class LocalFiles:
         path = self._path(uri)
         if uri.endswith("/") or path.name in ("", ".."):
             raise InvalidArgumentError(f"{shown(uri)} names a folder; accepted: a file")
-        kept = len(self._place(root, self._path(root)).parts) if root else 1
-        with _folder(self._place(uri, path.parent, path.name).parent, kept=kept) as folder:
+        kept = len(self._resolve_allowed(root, self._path(root)).parts) if root else 1
+        with _folder(self._resolve_allowed(uri, path.parent, path.name).parent, kept=kept) as folder:
             _write(folder, path.name, data, exclusive=exclusive)
             _sync(folder)
 
     @contextmanager
     def writing(self, uri: str) -> Iterator[Callable[[str, bytes], None]]:
         """Yield a function that writes a named file into the folder `uri`, which is opened and fsynced only once."""
-        with _folder(self._place(uri, self._path(uri)), kept=1) as folder:
+        with _folder(self._resolve_allowed(uri, self._path(uri)), kept=1) as folder:
             yield partial(_write, folder)
             _sync(folder)
 
     def move(self, uri: str, target: str) -> None:
         """Rename a file."""
-        old, new = (self._place(each, (path := self._path(each)).parent, path.name) for each in (uri, target))
+        old, new = (self._resolve_allowed(each, (path := self._path(each)).parent, path.name) for each in (uri, target))
         with _folder(old.parent) as source, _folder(new.parent) as folder:
             os.rename(old.name, new.name, src_dir_fd=source, dst_dir_fd=folder)
             _sync(folder)
@@ -146,7 +146,7 @@ class LocalFiles:
     def delete(self, uri: str) -> None:
         """Delete a file or a symlink. A missing file is not an error."""
         path = self._path(uri)
-        place = self._place(uri, path.parent, path.name)
+        place = self._resolve_allowed(uri, path.parent, path.name)
         with suppress(FileNotFoundError, NotADirectoryError), _folder(place.parent) as folder:
             os.unlink(path.name, dir_fd=folder)
 
@@ -158,7 +158,7 @@ class LocalFiles:
             raise denied(uri)
         return path
 
-    def _place(self, uri: str, path: Path, name: str = "") -> Path:
+    def _resolve_allowed(self, uri: str, path: Path, name: str = "") -> Path:
         """Resolve the symlinks in `path`, append `name` unresolved, and check that the result is allowed."""
         place = Path(os.path.realpath(path), name)
         if not any(place.is_relative_to(os.path.realpath(root)) for root in self._roots):

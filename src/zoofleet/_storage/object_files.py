@@ -53,9 +53,9 @@ __all__ = ["ObjectFiles"]
 _DECODED_BYTES: Final = 16 * 1024**3
 """Maximum decoded bytes of an opened object with a Content-Encoding, which is decoded to a temporary file."""
 
-_RENEW_SECONDS: Final = 5.0
+_DENIED_IDLE_SECONDS: Final = 5.0
 """Seconds without a success after which a client that was denied access is replaced, to reload its credentials."""
-_WORKING_RENEW_SECONDS: Final = 300.0
+_DENIED_MAX_AGE_SECONDS: Final = 300.0
 """Age in seconds at which a client that was denied access is replaced even though other requests still succeed."""
 
 _EXPIRED: Final = (
@@ -88,7 +88,7 @@ class _Client:
     def is_outdated(self) -> bool:
         if not self.was_refused:
             return False
-        renewal = min(max(self.created, self.succeeded) + _RENEW_SECONDS, self.created + _WORKING_RENEW_SECONDS)
+        renewal = min(max(self.created, self.succeeded) + _DENIED_IDLE_SECONDS, self.created + _DENIED_MAX_AGE_SECONDS)
         return time.monotonic() > renewal
 
 
@@ -124,7 +124,7 @@ class ObjectFiles:
         try:
             block = (yield get) if client.direct is None else (yield from client.direct.read(path.uri, max_bytes, get))
         except Exception as error:  # noqa: BLE001 - inlines `_access`, which is too slow to enter for each image
-            raise _noted(client, path, uri, error) from None
+            raise _translate_and_mark_denied(client, path, uri, error) from None
         client.succeeded = time.monotonic()
         if block.size > max_bytes:
             raise too_large(uri, max_bytes)
@@ -203,7 +203,7 @@ class ObjectFiles:
         try:
             yield client, path
         except Exception as error:
-            if (noted := _noted(client, path, uri, error)) is error:
+            if (noted := _translate_and_mark_denied(client, path, uri, error)) is error:
                 raise
             raise noted from None
         client.succeeded = time.monotonic()
@@ -225,7 +225,7 @@ class ObjectFiles:
         return path.scheme, any(map(path.is_under, self._anonymous)), self._connections, path.account
 
 
-def _noted(client: _Client, path: ObjectPath, uri: str, error: Exception) -> Exception:
+def _translate_and_mark_denied(client: _Client, path: ObjectPath, uri: str, error: Exception) -> Exception:
     """Translate a store's error, or return it unchanged if it has no translation.
 
     If access was denied or the credentials are invalid, also mark the client for replacement, except for Azure.

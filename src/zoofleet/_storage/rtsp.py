@@ -33,7 +33,7 @@ _CHUNK_BYTES: Final = 64 * 1024
 _MAX_ANSWERS: Final = 64 * 1024
 """Maximum total bytes that a source may send before FFmpeg's PLAY request."""
 
-_LEADS_AWAY: Final = re.compile(rb"^(location:|\$)", re.IGNORECASE | re.MULTILINE)
+_REDIRECT: Final = re.compile(rb"^(location:|\$)", re.IGNORECASE | re.MULTILINE)
 """Matches a redirect header as FFmpeg parses it, or an interleaved packet (`$`) before PLAY, which could hide one."""
 
 _STATUS: Final = re.compile(rb"RTSP/1\.0 (\d{3})")
@@ -134,7 +134,7 @@ class _Relay:
         """The bytes that the source has sent so far; None once FFmpeg has sent PLAY."""
         self._error: Exception | None = None
         self._serving: asyncio.Task[None] | None = None
-        self._player: socket.socket | None = None
+        self._ffmpeg_socket: socket.socket | None = None
         """The connection from FFmpeg, until `_serve` takes it over."""
 
     def check(self) -> None:
@@ -164,8 +164,8 @@ class _Relay:
 
     def _accept(self, listener: socket.socket) -> None:
         try:
-            self._player, _ = listener.accept()
-            self._player.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # send small packets at once
+            self._ffmpeg_socket, _ = listener.accept()
+            self._ffmpeg_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # send small packets at once
         except OSError as error:
             self._error = error
         else:
@@ -179,9 +179,9 @@ class _Relay:
             self._listener = None
 
     async def _serve(self) -> None:
-        player, self._player = self._player, None
+        player, self._ffmpeg_socket = self._ffmpeg_socket, None
         reader, writer = await asyncio.open_connection(sock=player)
-        asking = asyncio.create_task(self._ask(reader))
+        asking = asyncio.create_task(self._forward_requests(reader))
         try:
             while data := await self._receive():
                 writer.write(data)
@@ -197,13 +197,13 @@ class _Relay:
         """Close both connections, and stop listening so that no pending connection from FFmpeg is accepted."""
         self._stop_listening()
         self._writer.close()
-        if self._player is not None:  # `_serve` has not started, so it will not close this socket
-            self._player.close()
+        if self._ffmpeg_socket is not None:  # `_serve` has not started, so it will not close this socket
+            self._ffmpeg_socket.close()
         if self._serving is not None:
             self._serving.cancel()
             await asyncio.gather(self._serving, return_exceptions=True)
 
-    async def _ask(self, reader: asyncio.StreamReader) -> None:
+    async def _forward_requests(self, reader: asyncio.StreamReader) -> None:
         with suppress(OSError):
             while data := await reader.read(_CHUNK_BYTES):
                 if data.startswith(b"PLAY "):
@@ -224,7 +224,7 @@ class _Relay:
             raise UnavailableError(f"{shown(self._uri)} sent nothing for {_IDLE_SECONDS:g} s")
         if self._answers is not None:
             self._answers += data.replace(b"\r", b"")  # FFmpeg ignores CR anywhere in a line
-            if _LEADS_AWAY.search(self._answers) or len(self._answers) > _MAX_ANSWERS:
+            if _REDIRECT.search(self._answers) or len(self._answers) > _MAX_ANSWERS:
                 raise MediaPermissionError(
                     f"{shown(self._uri)} redirects to another address; camera redirects are not followed, so use that "
                     "address"

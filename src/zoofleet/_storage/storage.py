@@ -40,7 +40,7 @@ from zoofleet.errors import (
 
 __all__ = ["Storage", "read_ahead", "refusing_credentials"]
 
-_FOLDERS: Final = "file:///, s3://, gs://, az://"
+_WRITABLE_SCHEMES: Final = "file:///, s3://, gs://, az://"
 """The URI schemes that support listing and writing, for error messages."""
 
 _TENANTS: Final = 256
@@ -59,7 +59,7 @@ _PLAIN_NAME: Final = re.compile(r"\w[\w.-]*", re.ASCII)
 
 _REFUSED: Final = frozenset({errno.EROFS, errno.ELOOP})
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-_WRONG: Final = frozenset({errno.EISDIR, errno.ENAMETOOLONG, errno.ENOTEMPTY})
+_INVALID_PATH_ERRNOS: Final = frozenset({errno.EISDIR, errno.ENAMETOOLONG, errno.ENOTEMPTY})
 
 _Stores = tuple[LocalFiles, WebFiles, ObjectFiles, LiveSources, WebCameras]
 _Download = Callable[[str, Callable[[], BinaryIO]], BinaryIO]
@@ -136,7 +136,7 @@ class Storage:
             )
 
         self._stores_of = lru_cache(_TENANTS)(stores)
-        self._differs = bool(headers_file) or any(TENANT in prefix for prefix in prefixes)
+        self._varies_by_tenant = bool(headers_file) or any(TENANT in prefix for prefix in prefixes)
         self._files, self._web, self._objects, self._live, self._cameras = stores("")
 
     @classmethod
@@ -149,10 +149,10 @@ class Storage:
 
     def of(self, tenant: str) -> Storage:
         """Return the storage with `{tenant}` in its prefixes replaced. Pass an authenticated tenant, or "" for none."""
-        if not (tenant and self._differs):
+        if not (tenant and self._varies_by_tenant):
             return self
         own = copy.copy(self)
-        own._differs = False
+        own._varies_by_tenant = False
         own._files, own._web, own._objects, own._live, own._cameras = self._stores_of(tenant)
         return own
 
@@ -380,12 +380,12 @@ class Storage:
             return self._web
         if scheme in BUCKETS:
             return self._objects
-        raise InvalidArgumentError(f"{shown(uri)}; accepted: {_FOLDERS}, http:// and https://")
+        raise InvalidArgumentError(f"{shown(uri)}; accepted: {_WRITABLE_SCHEMES}, http:// and https://")
 
     def _folders(self, uri: str) -> LocalFiles | ObjectFiles:
         store = self._store(uri)
         if isinstance(store, WebFiles):
-            raise InvalidArgumentError(f"{shown(uri)} can only be read; accepted: {_FOLDERS}")
+            raise InvalidArgumentError(f"{shown(uri)} can only be read; accepted: {_WRITABLE_SCHEMES}")
         return store
 
 
@@ -469,6 +469,6 @@ def _translated(uri: str, error: Exception) -> ZoofleetError:
         return PermissionDeniedError(f"{shown(uri)}: access denied: {reason}")
     if number in _FULL:
         return ResourceExhaustedError(f"{shown(uri)}: out of space: {reason}")
-    if number in _WRONG or isinstance(error, UnicodeError):
+    if number in _INVALID_PATH_ERRNOS or isinstance(error, UnicodeError):
         return InvalidArgumentError(f"{shown(uri)}: {reason}")
     return (ProxyUnavailableError if isinstance(error, ProxyError) else UnavailableError)(f"{shown(uri)}: {reason}")

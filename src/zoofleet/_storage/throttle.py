@@ -67,18 +67,18 @@ class Throttle:
         """The hashes of refused URIs, oldest first. Signed URIs are too long to store."""
         self._lock = threading.Lock()
 
-    def wait(self, name: str, uri: str, patience: float) -> Steps[float | None]:
+    def wait(self, name: str, uri: str, max_wait: float) -> Steps[float | None]:
         """Wait until a request for `uri` may be sent to the host `name`, and return None.
 
-        If the wait would exceed `patience` seconds, do not wait, and return the seconds after which to retry.
+        If the wait would exceed `max_wait` seconds, do not wait, and return the seconds after which to retry.
         """
-        give_up = time.monotonic() + patience
+        deadline = time.monotonic() + max_wait
         while (host := self._hosts.get(name)) is not None:
             with self._lock:
                 host.has_other_uris |= hash(uri) not in self._refused
                 now = time.monotonic()
                 turn = max(host.next_request, now)
-                if turn > give_up:
+                if turn > deadline:
                     # Spread out the retries of deferred requests at the rate that the host accepts.
                     host.next_deferred = min(max(host.next_deferred, turn) + host.interval(now), turn + _MAX_PAUSE)
                     return host.next_deferred - now

@@ -37,17 +37,17 @@ _PARTIAL: Final = 206
 _ENDLESS: Final = "multipart/x-mixed-replace"
 _is_page: Final = re.compile(rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype html|!--|html|head|body|script|meta)").match
 
-_READ_PATIENCE: Final = 10.0
+_READ_MAX_WAIT: Final = 10.0
 """Maximum seconds that `read` waits at a time for a throttling host. For longer, it raises ThrottledError."""
 
-_COPY_PATIENCE: Final = 100.0
+_COPY_MAX_WAIT: Final = 100.0
 """Maximum seconds that `open` and `download` wait at a time for a throttling host."""
 _COPY_SECONDS: Final = 3600.0
 """Timeout in seconds for `open` and `download`."""
 _COPY_BYTES: Final = 16 * 1024**3
 """Maximum bytes of a file that `open` or `download` copies to disk."""
 
-_WAITS: Final = 3
+_TOTAL_WAIT_FACTOR: Final = 3
 """Limit on the total wait for throttling hosts per file, as a multiple of the limit for a single wait."""
 
 
@@ -86,7 +86,7 @@ class WebFiles:
         content = io.BytesIO()
         body = Body(uri, content.write, max_bytes, ITEM_LIMIT)
         yield from self._copy(
-            uri, body, READ_SECONDS, _READ_PATIENCE, is_whole=lambda: is_whole_image(content.getvalue())
+            uri, body, READ_SECONDS, _READ_MAX_WAIT, is_whole=lambda: is_whole_image(content.getvalue())
         )
         # Reject a web page here and not in the decoder. When a job updates an earlier output, the decoder's
         # InvalidMediaError would replace the item's stored result, but this error does not.
@@ -108,7 +108,7 @@ class WebFiles:
     def download(self, uri: str, into: IO[bytes], *, allow_endless: bool) -> Steps[None]:
         """Stream the response body for a URI into the file `into`."""
         body = Body(uri, into.write, _COPY_BYTES, "the limit for downloads")
-        return self._copy(uri, body, _COPY_SECONDS, _COPY_PATIENCE, allow_endless)
+        return self._copy(uri, body, _COPY_SECONDS, _COPY_MAX_WAIT, allow_endless)
 
     def post(self, uri: str, body: bytes, headers: Mapping[str, str], seconds: float) -> Steps[None]:
         """Send a POST request that must get a 2xx status in time. Redirects are not followed."""
@@ -141,7 +141,7 @@ class WebFiles:
         uri: str,
         body: Body,
         seconds: float,
-        patience: float,
+        max_wait: float,
         allow_endless: bool = False,
         is_whole: Callable[[], bool] = lambda: False,
     ) -> Steps[None]:
@@ -156,7 +156,7 @@ class WebFiles:
                 )
             return body.decoded(response)
 
-        give_up = time.monotonic() + _WAITS * patience
+        deadline = time.monotonic() + _TOTAL_WAIT_FACTOR * max_wait
         where, redirects = uri, 0
         login: dict[str, str] = {}
         previous: Origin | None = None
@@ -166,7 +166,7 @@ class WebFiles:
             login = _login(parts) or (login if previous and _is_same_server(previous, origin) else {})
             sent = self._headers.of(parts) | login if self._headers else login
             previous, host = origin, origin.authority
-            longest = min(patience, give_up - time.monotonic())
+            longest = min(max_wait, deadline - time.monotonic())
             if (pause := (yield from self._throttle.wait(host, uri, max(longest, 0.1)))) is not None:
                 reason = "the server limits the request rate (HTTP status 429 or 503)"
                 raise ThrottledError(f"{shown(uri)}: {reason}; retry in {pause:.0f} s", pause)

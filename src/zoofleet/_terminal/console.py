@@ -102,7 +102,7 @@ def _new_console(file: TextIO | None, columns: str | None) -> Console:
     return Console(file=file, highlight=False, emoji=False, force_jupyter=False, width=None if fits else 1000)
 
 
-def fail(message: str) -> None:
+def print_error(message: str) -> None:
     """Print an error message as one line on standard error. This does not exit."""
     from rich.text import Text
 
@@ -192,7 +192,7 @@ def ago(time: datetime | None) -> str:
     return f"{seconds} s ago"
 
 
-def gib(count: int) -> str:
+def format_bytes(count: int) -> str:
     """Format a number of bytes in MiB or GiB, such as `98 MiB`."""
     return f"{count / 2**30:.1f} GiB" if count >= 2**30 else f"{count / 2**20:.0f} MiB"
 

@@ -109,7 +109,7 @@ class Counter:
         self._time = 0.0
         self.resuming_until = -math.inf
         self._is_restored = False
-        """Whether the totals restored from a checkpoint may still need corrective events from `_settle`."""
+        """Whether totals restored from a checkpoint may still need corrective events from `_reconcile_occupancy`."""
 
     def save(self, track: vision_pb2.TrackState, time: float) -> None:
         """Add the counting state of the object with `track`'s id, if any, to `track`. Times are relative to `time`."""
@@ -150,7 +150,7 @@ class Counter:
         """Process the next frame, and return its line crossing, zone entry and zone exit events."""
         self._time, self._events, self.event_tracks = frame.time, [], []
         was_restored = self._is_restored
-        self._is_restored = was_restored and self._settle()
+        self._is_restored = was_restored and self._reconcile_occupancy()
         if self._is_restored or frame.had_gap:
             self.resuming_until = frame.time + _RESUME_SECONDS
         if frame.size != self._size:
@@ -311,7 +311,7 @@ class Counter:
                     self._exit(name, found, lost=is_lost)
                 del self.objects[track_id]
 
-    def _settle(self) -> bool:
+    def _reconcile_occupancy(self) -> bool:
         """Emit corrective events until entries minus exits equal each zone's occupancy. Return whether any were needed.
 
         The totals and the occupancy can differ after restoring a checkpoint that lacks some tracks.

@@ -195,7 +195,7 @@ class Tracker:
             self._note_apart(embeddings[high])
         ids = [0] * len(scores)
         if pairs := self._match(frame, high, low):
-            self._take(frame, pairs, ids)
+            self._update_matched(frame, pairs, ids)
         self._keep([track.track_id > 0 for track in self.tracks])  # drop new tracks that got no second box
         if new := [place for place in high if not ids[place]]:
             self.filters.begin(frame.measured.take(new, axis=1))
@@ -261,7 +261,7 @@ class Tracker:
                     overlaps[number, column] = overlap
         return overlaps
 
-    def _take(self, frame: _Frame, pairs: dict[int, int], ids: list[int]) -> None:
+    def _update_matched(self, frame: _Frame, pairs: dict[int, int], ids: list[int]) -> None:
         """Update each matched track with its box, and write its id to the box's entry in `ids`."""
         seconds = []
         for row, place in pairs.items():

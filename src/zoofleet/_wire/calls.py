@@ -14,7 +14,7 @@ from zoofleet.errors import UnavailableError
 
 _T = TypeVar("_T")
 
-HAS_ENDED: Final = (grpc.RpcError, asyncio.InvalidStateError, grpc.aio.InternalError)
+WRITE_AFTER_END_ERRORS: Final = (grpc.RpcError, asyncio.InvalidStateError, grpc.aio.InternalError)
 """The exceptions raised by writing to a call that has ended. `done_writing` raises `InternalError` if the call's status
 is not known yet."""
 

@@ -19,7 +19,7 @@ __all__ = ["check_fields"]
 _MOST_FIELDS: Final = 100_000
 """Maximum fields in a message, including nested ones. Video segments have the most, with a message for each packet."""
 
-_NUMBERS: Final = 64
+_VARINT_BYTES_PER_FIELD: Final = 64
 """Bytes of packed varints that count as one field. Each byte can be a number that takes 8 bytes, and time, to parse."""
 
 _VARINTS: Final = frozenset(
@@ -45,7 +45,8 @@ def check_fields(data: bytes, kind: Descriptor) -> None:
         raise InvalidArgumentError(f"a message of {len(data)} bytes that ends within a number") from None
     if left < 0:
         raise InvalidArgumentError(
-            f"a message of {len(data)} bytes with more than {_MOST_FIELDS} fields, or {_MOST_FIELDS * _NUMBERS} numbers"
+            f"a message of {len(data)} bytes with more than {_MOST_FIELDS} fields, "
+            f"or {_MOST_FIELDS * _VARINT_BYTES_PER_FIELD} numbers"
         )
 
 
@@ -54,7 +55,7 @@ def _count_down(data: bytes, at: int, end: int, kind: Descriptor, left: int) -> 
 
     Counting stops as soon as the result is negative.
     """
-    parts = _parts_of(kind)
+    parts = _nested_types(kind)
     while at < end and left >= 0:
         left -= 1
         tag, at = _number(data, at)
@@ -64,7 +65,7 @@ def _count_down(data: bytes, at: int, end: int, kind: Descriptor, left: int) -> 
             if size and tag >> 3 in parts:
                 within = parts[tag >> 3]
                 if within is None:
-                    left -= min(size, end - at) // _NUMBERS
+                    left -= min(size, end - at) // _VARINT_BYTES_PER_FIELD
                 else:
                     left = _count_down(data, at, min(at + size, end), within, left)
             at += size
@@ -78,7 +79,7 @@ def _count_down(data: bytes, at: int, end: int, kind: Descriptor, left: int) -> 
 
 
 @cache
-def _parts_of(kind: Descriptor) -> Mapping[int, Descriptor | None]:
+def _nested_types(kind: Descriptor) -> Mapping[int, Descriptor | None]:
     """Map a message's field numbers to the type of each nested message, or to None for varint fields.
 
     Other scalar fields are omitted, and so are nested types with only singular scalar fields, because their contents

@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 __all__ = [
     "TRACEPARENT",
-    "Carried",
+    "TraceMetadata",
     "begin_span",
-    "called",
+    "client_span",
     "end_span",
+    "forwarded_trace",
     "is_traced",
-    "passed_on",
     "start_tracing",
     "trace_of",
 ]
@@ -40,7 +40,7 @@ _HEADERS: Final = (TRACEPARENT, "tracestate")
 _NAME: Final = "zoofleet"
 """The tracer's name (its instrumentation scope), which OpenTelemetry requires."""
 
-Carried: TypeAlias = tuple[tuple[str, str], ...]
+TraceMetadata: TypeAlias = tuple[tuple[str, str], ...]
 """gRPC metadata that propagates a trace. It is empty if there is no trace, or the trace is not sampled."""
 
 
@@ -142,7 +142,7 @@ def end_span(span: Span | None, error: str = "") -> None:
 
 
 @contextmanager
-def called(method: str, model: str = "") -> Iterator[Carried]:
+def client_span(method: str, model: str = "") -> Iterator[TraceMetadata]:
     """Trace a call that a client makes in the block, as part of the caller's trace if there is one.
 
     The span is not made current, because the block may be in a generator, whose steps run in different contexts.
@@ -170,7 +170,7 @@ def called(method: str, model: str = "") -> Iterator[Carried]:
         end_span(span, error)
 
 
-def _carry(api: Any, context: Context | None = None) -> Carried:
+def _carry(api: Any, context: Context | None = None) -> TraceMetadata:
     """Return the metadata that propagates a trace context, by default the current one."""
     if not api.get_current_span(context).get_span_context().trace_flags.sampled:
         return ()
@@ -181,7 +181,7 @@ def _carry(api: Any, context: Context | None = None) -> Carried:
     return tuple(carrier.items())
 
 
-def passed_on(metadata: Iterable[tuple[str, Any]] | None) -> Carried:
+def forwarded_trace(metadata: Iterable[tuple[str, Any]] | None) -> TraceMetadata:
     """Return the metadata that propagates the trace of an incoming call to the next server.
 
     Args:

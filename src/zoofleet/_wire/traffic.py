@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from zoofleet._wire.names import check_pool
-from zoofleet._wire.tracing import passed_on
+from zoofleet._wire.tracing import forwarded_trace
 
 __all__ = [
     "BULK_METADATA",
@@ -49,7 +49,11 @@ def is_bulk(metadata: Iterable[tuple[str, Any]] | None) -> bool:
 
 def traffic_metadata(metadata: Iterable[tuple[str, Any]] | None) -> tuple[tuple[str, str], ...]:
     """Return the metadata to forward from a client's call to a worker: bulk flag, video size and trace context."""
-    return (*(BULK_METADATA if is_bulk(metadata) else ()), *size_metadata(size_of(metadata)), *passed_on(metadata))
+    return (
+        *(BULK_METADATA if is_bulk(metadata) else ()),
+        *size_metadata(size_of(metadata)),
+        *forwarded_trace(metadata),
+    )
 
 
 def size_metadata(size: int) -> tuple[tuple[str, str], ...]:

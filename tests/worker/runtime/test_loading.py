@@ -74,12 +74,12 @@ def test_up_gives_each_worker_its_share(
 ) -> None:
     monkeypatch.delenv("ZOOFLEET_DECODE_THREADS", raising=False)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(8)))
-    assert up._share(devices[0], devices, None) == expected
+    assert up._resource_options(devices[0], devices, None) == expected
 
 
 def test_an_operators_word_counts_more_than_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZOOFLEET_DECODE_THREADS", "7")
-    assert up._share("cuda:0", ["cuda:0", "cuda:1"], 5) == ["--threads", "5"]
+    assert up._resource_options("cuda:0", ["cuda:0", "cuda:1"], 5) == ["--threads", "5"]
 
 
 @pytest.mark.parametrize("builder", [name for name in _catalog.builders() if name.startswith("vit_")])

@@ -128,7 +128,7 @@ class Child:
             _log.warning("%s exited with %d: %s", self.action, child.returncode, output[-2000:])
             raise InvalidWeightsError(
                 f"{self.action} failed, or exceeded {self.timeout} s or {memory} bytes of memory "
-                f"({_launcher.ending(child.returncode)}); {self.advice}"
+                f"({_launcher.describe_exit(child.returncode)}); {self.advice}"
             )
         report = json.loads((folder / REPORT).read_text())
         if "error" in report:

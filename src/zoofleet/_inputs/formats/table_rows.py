@@ -15,7 +15,7 @@ from zoofleet._inputs.reading.parquet_child import described, python_values
 from zoofleet._inputs.reading.parquet_file import ParquetColumn, ParquetFile, Rows
 from zoofleet._outputs.delta.deletion_vectors import deleted_rows
 from zoofleet._outputs.delta.log import DataFile, Snapshot, physical_field
-from zoofleet._outputs.delta.log_copy import damage
+from zoofleet._outputs.delta.log_copy import as_table_errors
 from zoofleet._storage.folder_files import FolderFiles
 from zoofleet._storage.uris import shown
 from zoofleet.errors import ZoofleetError
@@ -60,7 +60,7 @@ class TableFile(str):
         """Return the row and the metadata of `description`."""
         import pyarrow as pa
 
-        with damage("the description of a data file"):
+        with as_table_errors("the description of a data file"):
             row = pa.ipc.open_stream(self.description).read_next_batch()
             return row, json.loads(row.schema.metadata[b"facts"])
 
@@ -115,7 +115,7 @@ class TableRows(ParquetFile):
         self._fields = {each.name: (each, physical_field(each) if facts["is_mapped"] else each) for each in row.schema}
         if facts["vector"]:
             keep(self, self.rows)
-            with damage(shown(uri)):
+            with as_table_errors(shown(uri)):
                 self._deleted = deleted_rows(facts["vector"], self.rows, FolderFiles(storage, facts["root"]).open)
 
     def read(self, names: Sequence[str], start: int = 0, stop: int = sys.maxsize, **options: Any) -> Iterator[Rows]:

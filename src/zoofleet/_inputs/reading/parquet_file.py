@@ -118,7 +118,7 @@ class ParquetFile:
                 break
             if outcome == "damage":
                 raise UnreadableError(details[0])
-            if outcome == "memory" and step.has_all:
+            if outcome == "memory" and step.is_memory_capped:
                 raise UnreadableError(f"its footer {_over_budget()}")
             needed = sys.maxsize
         self.columns = [ParquetColumn(*each) for each in details[0]]
@@ -215,11 +215,11 @@ class ParquetFile:
         """
         granted = reserve(min(step.needed, current_budget().total) + _PROCESS_BYTES)
         limit = max(granted - _PROCESS_BYTES, _BLOCK_BYTES)
-        step.has_all = limit < step.needed
-        step.is_crowded = step.has_all and 8 * granted < 7 * current_budget().total
+        step.is_memory_capped = limit < step.needed
+        step.is_crowded = step.is_memory_capped and 8 * granted < 7 * current_budget().total
         # With all available memory granted, pass no limit, so that the child tries despite the footer's sizes.
         if spool is not None:
-            arguments = (*arguments, 0 if step.has_all else limit)
+            arguments = (*arguments, 0 if step.is_memory_capped else limit)
         try:
             with _POOL.child() as child:
                 child.send(limit, command, self._size, *arguments)
@@ -268,8 +268,8 @@ class _Step:
     Attributes:
         end: the row after the last one that was received.
         needed: the bytes of memory to request.
-        has_all: whether the step got all available memory, and that was less than `needed`.
-        is_crowded: whether `has_all` holds while open manifests keep over an eighth of the budget.
+        is_memory_capped: whether the step got all available memory, and that was less than `needed`.
+        is_crowded: whether `is_memory_capped` holds while open manifests keep over an eighth of the budget.
         group_end: the end row of the last row group that the child began.
         blocks: the start row, end row, size in memory and length in the spool of each block. Oversized rows have length
             0.
@@ -278,7 +278,7 @@ class _Step:
     def __init__(self, start: int, needed: int) -> None:
         self.end = start
         self.needed = needed
-        self.has_all = self.is_crowded = False
+        self.is_memory_capped = self.is_crowded = False
         self.group_end = 0
         self.blocks: list[tuple[int, int, int, int]] = []
 
@@ -365,7 +365,7 @@ class _Child:
             self._process.kill()
 
     def _death(self) -> _DiedError:
-        return _DiedError(_launcher.ending(self._process.wait()))
+        return _DiedError(_launcher.describe_exit(self._process.wait()))
 
 
 class _Pool:

@@ -12,7 +12,7 @@ from zoofleet.errors import InvalidMediaError, ItemTooLargeError, ResourceExhaus
 
 __all__ = ["ArrivingVideo"]
 
-_WHOLE: Final = Container(streams=False)
+_NOT_STREAMABLE: Final = Container(is_streamable=False)
 
 
 class ArrivingVideo:
@@ -35,7 +35,7 @@ class ArrivingVideo:
         self._received = 0
         self._head = memoryview(b"")
         """The bytes that were already consumed to identify the container. `read` returns these before any new data."""
-        self._container = _WHOLE
+        self._container = _NOT_STREAMABLE
 
     @property
     def is_cut(self) -> bool:
@@ -54,7 +54,9 @@ class ArrivingVideo:
             return data
         data = self._receive(size)
         self._received += len(data)
-        if max(self._received, self._size) > self._max_bytes and not (self._is_endless and self._container.streams):
+        if max(self._received, self._size) > self._max_bytes and not (
+            self._is_endless and self._container.is_streamable
+        ):
             raise ItemTooLargeError(
                 f"the video has more than {self._max_bytes} bytes, the worker's --max-video-bytes; run it as a job "
                 "with 'zoofleet submit', which has no such limit"
@@ -79,7 +81,7 @@ class ArrivingVideo:
             raise InvalidMediaError("the video has 0 bytes")
         self._container = container
         self._head = memoryview(head)
-        if container.streams:
+        if container.is_streamable:
             yield self
             return
         with tempfile.TemporaryFile(prefix="zoofleet-") as file:

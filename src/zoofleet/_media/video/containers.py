@@ -16,7 +16,7 @@ HEAD_BYTES: Final = 1024 * 1024
 """Maximum number of bytes from the start of a video that `recognise` asks for to identify its container. If they are
 inconclusive, the container is treated as not streamable."""
 
-_STREAMS: Final = (
+_STREAMABLE_SIGNATURES: Final = (
     b"FLV\x01",
     b"OggS",
     b"DKIF",  # IVF
@@ -45,15 +45,15 @@ class Container:
     """The properties of a video's container that can be read from its first bytes.
 
     Attributes:
-        streams: whether the video can be decoded without seeking, and so while it is still being received.
+        is_streamable: whether the video can be decoded without seeking, and so while it is still being received.
         size: the file size in bytes that the header declares, or None if it declares none.
     """
 
-    streams: bool
+    is_streamable: bool
     size: int | None = None
 
 
-_WHOLE: Final = Container(streams=False)
+_NOT_STREAMABLE: Final = Container(is_streamable=False)
 
 
 def recognise(head: bytes, *, complete: bool) -> Container | None:
@@ -72,13 +72,13 @@ def recognise(head: bytes, *, complete: bool) -> Container | None:
     elif head.startswith(b"RIFF"):
         size = int.from_bytes(head[4:8], "little")
         # Muxers that cannot seek back to the header leave the size at 0 or 0xFFFFFFFF.
-        found = Container(streams=True, size=size + 8 if 0 < size < 0xFFFFFFFF else None)
-    elif head.startswith(_STREAMS) or _MULTIPART.match(head) or _is_transport_stream(head):
-        found = Container(streams=True)
+        found = Container(is_streamable=True, size=size + 8 if 0 < size < 0xFFFFFFFF else None)
+    elif head.startswith(_STREAMABLE_SIGNATURES) or _MULTIPART.match(head) or _is_transport_stream(head):
+        found = Container(is_streamable=True)
     else:
-        found = _WHOLE
+        found = _NOT_STREAMABLE
     if found is None and (complete or len(head) >= HEAD_BYTES):
-        return _WHOLE
+        return _NOT_STREAMABLE
     return found
 
 
@@ -100,13 +100,13 @@ def _mp4(head: bytes) -> Container | None:
         if kind == b"moov":
             if len(head) < min(position + size, HEAD_BYTES):
                 return None
-            return Container(streams=not _is_spliced(head[position : position + size]))
+            return Container(is_streamable=not _is_spliced(head[position : position + size]))
         if kind == b"mdat":
-            return _WHOLE
+            return _NOT_STREAMABLE
         if size == 1:
             size = int.from_bytes(head[position + 8 : position + 16], "big")
         if size < 8:
-            return _WHOLE
+            return _NOT_STREAMABLE
         position += size
     return None
 
@@ -125,11 +125,11 @@ def _matroska(head: bytes) -> Container | None:
     """Inspect a Matroska or WebM file, whose segment header declares its size unless it was written as a stream."""
     place = head.find(_SEGMENT, 0, 4096)
     if place < 0:
-        return Container(streams=True) if len(head) >= 4096 else None
+        return Container(is_streamable=True) if len(head) >= 4096 else None
     place += len(_SEGMENT)
     if len(head) < place + 8:
         return None
     length = 9 - head[place].bit_length()  # in an EBML integer, the leading zero bits count the extra bytes
     value = int.from_bytes(head[place : place + length], "big") & ((1 << 7 * length) - 1)
     is_known = 0 < length <= 8 and value != (1 << 7 * length) - 1
-    return Container(streams=True, size=place + length + value if is_known else None)
+    return Container(is_streamable=True, size=place + length + value if is_known else None)

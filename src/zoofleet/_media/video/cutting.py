@@ -399,9 +399,9 @@ class _Decoding(SparseReader, _Numbered):
         """Maps a packet's pts to its number, for frames that are added to the index without being decoded."""
         self._found: tuple[array[Any], ...] = array("q"), array("d"), array("b")
 
-    def _says_enough(self, packet: Packet[Any]) -> bool:
+    def _can_predict(self, packet: Packet[Any]) -> bool:
         self._positions[packet.pts] = len(self._sizes) - 1
-        return super()._says_enough(packet)
+        return super()._can_predict(packet)
 
     def _note_undecoded(self, frame: Times) -> None:
         self._note(frame, self._positions.pop(cast(int, self._last_decided), -1))

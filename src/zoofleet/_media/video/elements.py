@@ -12,7 +12,7 @@ from typing import BinaryIO, Final
 
 from zoofleet._media.video.arriving import ArrivingVideo
 
-__all__ = ["FollowedFile"]
+__all__ = ["MatroskaCheckingFile"]
 
 _FILE: Final = b"\x1a\x45\xdf\xa3"
 _SEGMENT: Final = b"\x18\x53\x80\x67"
@@ -67,7 +67,7 @@ def _seek(file: BinaryIO, offset: int, whence: int = 0, /) -> int:
         return -errno.EINVAL
 
 
-class FollowedFile:
+class MatroskaCheckingFile:
     """A file wrapper that checks, as FFmpeg reads, that each Matroska element begins where the previous one ends.
 
     Other formats are not checked. The wrapper is seekable unless `source` is an `ArrivingVideo`.

@@ -106,14 +106,14 @@ class SparseReader(VideoReader):
         losses = LossDetector(context.codec.canonical_name, context.extradata)
         for packet in super()._packets(container):
             if isinstance(packet, str) or (
-                packet.size and (losses.follows_loss(packet) or not self._says_enough(packet))
+                packet.size and (losses.follows_loss(packet) or not self._can_predict(packet))
             ):
-                self._lose_count()
+                self._stop_predicting()
                 yield from self._due()
                 yield packet
                 continue
             if not packet.size and self._timeline.may_lack_pts:
-                self._lose_count()
+                self._stop_predicting()
             if packet.size:
                 self._held.append(packet)
                 self._held_bytes += packet.size
@@ -133,7 +133,7 @@ class SparseReader(VideoReader):
         if self._next_index is not None:
             self.decoded_count = self._next_index - self.skipped_count
 
-    def _says_enough(self, packet: Packet[Any]) -> bool:
+    def _can_predict(self, packet: Packet[Any]) -> bool:
         """Return whether the index of a packet's frame can be predicted from its timestamps, without decoding."""
         return (
             self._is_regular
@@ -145,7 +145,7 @@ class SparseReader(VideoReader):
             and not packet.has_sidedata("new_extradata")
         )
 
-    def _lose_count(self) -> None:
+    def _stop_predicting(self) -> None:
         """Stop predicting frame indexes, and decode every packet until a key frame's index is known again."""
         self._undecided.clear()
         self._next_index = self._awaited = None
@@ -155,7 +155,7 @@ class SparseReader(VideoReader):
     def _due(self) -> Iterator[Packet[Any]]:
         """Yield the buffered packets that must be decoded now, for a wanted frame or because indexes are unknown."""
         if self._held_bytes > _MOST_HELD_BYTES:
-            self._lose_count()
+            self._stop_predicting()
         while self._held and (self._next_index is None or self._awaited is not None):
             time = self._held[0].pts or 0
             may_skip = self._entry is None and self._may_skip(self._held[0], time)
@@ -211,13 +211,13 @@ class SparseReader(VideoReader):
         if not place:
             return
         if self._timeline.may_lack_pts:
-            self._lose_count()
+            self._stop_predicting()
             return
         if self._key_count < CHECKED_KEYS:
             codec = Codec.of(self._stream.codec_context)
             if not stands_alone(codec, self._held[place], self._max_pixels):
                 self._is_regular = False
-                self._lose_count()
+                self._stop_predicting()
                 return
             self._key_count += 1
         for _ in range(place):
@@ -227,7 +227,7 @@ class SparseReader(VideoReader):
     def _sources(self, container: InputContainer) -> Iterator[VideoFrame | str]:
         for source in super()._sources(container):
             if isinstance(source, str) or source.pts is None:
-                self._lose_count()
+                self._stop_predicting()
             elif not self._place(source, source.pts):
                 continue
             yield source
@@ -252,7 +252,7 @@ class SparseReader(VideoReader):
         # In interlaced video, a packet may hold a single field, so packets cannot be counted as frames.
         if source.interlaced_frame and self._stream.codec_context.codec.canonical_name not in MPEG_CODECS:
             self._is_regular = False
-            self._lose_count()
+            self._stop_predicting()
         if self._next_index is None:
             place = bisect_right(self._undecided, (time, True))
             if source.key_frame and place and self._undecided[place - 1] == (time, True):

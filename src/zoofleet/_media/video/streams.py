@@ -41,7 +41,7 @@ def select_stream(container: InputContainer, number: int | None, *, legacy: bool
     """
     streams = container.streams.video
     if number is None:
-        candidates = _moving(container) or streams
+        candidates = _without_covers(container) or streams
         return candidates[0] if legacy else max(candidates, key=_score)
     if number >= len(streams):
         raise InvalidArgumentError(f"video_stream is {number}; accepted: {_listed(streams)}", "video_stream")
@@ -50,7 +50,7 @@ def select_stream(container: InputContainer, number: int | None, *, legacy: bool
 
 def other_streams(stream: VideoStream) -> str:
     """Return a warning that names the container's other video streams. Empty if there are none."""
-    others = [each for each in _moving(cast(InputContainer, stream.container)) if each.index != stream.index]
+    others = [each for each in _without_covers(cast(InputContainer, stream.container)) if each.index != stream.index]
     if not others:
         return ""
     return f"analyzing video stream {_listed([stream])}, not {_listed(others)}; choose with --video-stream"
@@ -111,7 +111,7 @@ def filtered(frame: VideoFrame, *filters: tuple[str, str | None]) -> VideoFrame:
     return result
 
 
-def _moving(container: InputContainer) -> list[VideoStream]:
+def _without_covers(container: InputContainer) -> list[VideoStream]:
     """Return the video streams, except for attached cover images."""
     return [each for each in container.streams.video if not each.disposition & Disposition.attached_pic]
 

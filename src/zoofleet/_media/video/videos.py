@@ -28,7 +28,7 @@ from zoofleet._media.stills import is_image
 from zoofleet._media.video import hdr
 from zoofleet._media.video.arriving import ArrivingVideo
 from zoofleet._media.video.containers import HEAD_BYTES, is_playlist, recognise
-from zoofleet._media.video.elements import FollowedFile
+from zoofleet._media.video.elements import MatroskaCheckingFile
 from zoofleet._media.video.hardware import planar
 from zoofleet._media.video.pyav import LENIENT_METADATA
 from zoofleet._media.video.streams import crop_of, cropped, filtered, other_streams, select_stream
@@ -219,7 +219,7 @@ class VideoReader:
         legacy: bool = False,
     ) -> None:
         self._is_legacy = legacy
-        self._file = file if isinstance(file, str) else FollowedFile(file)
+        self._file = file if isinstance(file, str) else MatroskaCheckingFile(file)
         self._max_pixels = max_pixels
         self._lock = threading.Lock()  # closing a container during decoding crashes the process
         self._closed = False
@@ -411,7 +411,7 @@ class VideoReader:
         try:
             is_told, is_avi = False, container.format.name == "avi" and not self._is_legacy
             for packet in self._pace(container.demux(self._stream)):
-                if not is_told and isinstance(self._file, FollowedFile) and self._file.has_hole:
+                if not is_told and isinstance(self._file, MatroskaCheckingFile) and self._file.has_hole:
                     is_told = True
                     yield "a part in its middle is missing"
                 if packet.size:
@@ -429,7 +429,9 @@ class VideoReader:
             if isinstance(error, ZoofleetError):  # raised by the file object, not by FFmpeg
                 raise
             # Motion JPEG from a web camera ends with a boundary that no frame follows.
-            if not (container.format.name == "mpjpeg" and isinstance(self._file, FollowedFile) and self._file.at_end):
+            if not (
+                container.format.name == "mpjpeg" and isinstance(self._file, MatroskaCheckingFile) and self._file.at_end
+            ):
                 yield _reason(error)
             end = Packet()
             end.stream = self._stream
@@ -492,7 +494,7 @@ def _reason(error: Exception) -> str:
     return getattr(error, "strerror", None) or str(error)
 
 
-def _is_cut(file: FollowedFile | str) -> bool:
+def _is_cut(file: MatroskaCheckingFile | str) -> bool:
     """Return whether a video that was read to its end is shorter than its container says."""
     if isinstance(file, str):
         return False

@@ -14,7 +14,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from zoofleet._catalog.onnx_recipe import PROOF_FILE
-from zoofleet._model_files.checkpoints import Source, as_whole, library_of, open_source
+from zoofleet._model_files.checkpoints import Source, as_folder_source, library_of, open_source
 from zoofleet._model_files.packages import missing_packages, not_installed
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, InvalidWeightsError, ZoofleetError
 
@@ -59,7 +59,7 @@ def export_model(
     with tempfile.TemporaryDirectory(prefix="zoofleet-") as temporary:
         staging = Path(temporary)
         with open_source(text, staging, lambda *_: None) as named:
-            files = as_whole(named)
+            files = as_folder_source(named)
             config, card = _config(files), files.fetch("README.md")
             if missing := missing_packages(files):
                 raise not_installed(missing)

@@ -16,7 +16,7 @@ from zoofleet._catalog import ONNX_BUILDERS, ModelName, download
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._catalog.onnx_recipe import CONVENTIONS, PROOF_FILE, WITHOUT_CLASSES, YOLO_CONVENTIONS, OnnxRecipe
 from zoofleet._model_files.candidates import MODEL_SUFFIXES
-from zoofleet._model_files.checkpoints import Source, check_exported, open_source
+from zoofleet._model_files.checkpoints import Source, open_source, reject_if_export_needed
 from zoofleet._model_files.label_files import Labels
 from zoofleet._model_files.onnx_models.class_names import class_names
 from zoofleet._model_files.onnx_models.description import Description
@@ -108,7 +108,7 @@ def onnx_name(source: Source) -> str:
         return name
     found = [each for each in source.files() if each.lower().endswith(".onnx") and not each.startswith("._")]
     if not found:
-        check_exported(source, as_onnx=True)
+        reject_if_export_needed(source, as_onnx=True)
     if len(found) != 1:
         advice = "name one of them" if found else "export the model to ONNX first"
         raise LookupError(f"it has the ONNX files {found[:10]}; {advice}")

@@ -29,9 +29,9 @@ from zoofleet._outputs.delta.log_copy import (
     Lister,
     LogCopy,
     Opener,
+    as_table_errors,
     checkpoint_name,
     commit_name,
-    damage,
     listed_checkpoints,
 )
 from zoofleet._outputs.delta.statistics import COLUMNS, Statistics, StatisticsBuilder
@@ -246,7 +246,7 @@ class Snapshot:
         self._copy = copy
         self._guard = guard
         self.transactions = log.transactions
-        with damage("its log"):
+        with as_table_errors("its log"):
             self._table = DeltaTable(copy)
             check_readable(self._table)
             self.version = self._table.version()
@@ -295,7 +295,7 @@ class Snapshot:
         """Return a mask, shape (rows,), of the rows that a file's deletion vector removes; None if it has no vector."""
         if (vector := self.vectors.get(file.name)) is None:
             return None
-        with damage(file.name), self._guard.memory("a deletion vector") as charge:
+        with as_table_errors(file.name), self._guard.memory("a deletion vector") as charge:
             charge(max(file.rows, 0) + max(vector["sizeInBytes"], 0))
             return deleted_rows(vector, file.rows, self._opener)
 
@@ -337,7 +337,7 @@ class Snapshot:
         stored = pa.schema(self.stored[name].with_nullable(True) for name in schema.names)
         is_narrow = not any(pa.types.is_list(each.type) for each in schema)
         constants, deleted, start = self.partitions.get(file.name, {}), self.deleted(file), 0
-        with self.open(file) as opened, damage(file.name):
+        with self.open(file) as opened, as_table_errors(file.name):
             for batch in self._guard.batches(opened, stored, 8192 if is_narrow else 1024):
                 size, start = batch.num_rows, start + batch.num_rows
                 arrays = [
@@ -361,7 +361,7 @@ class Snapshot:
         from deltalake import CommitProperties, Transaction
 
         properties = CommitProperties(app_transactions=[Transaction(*transaction)])
-        with damage("its log"):
+        with as_table_errors("its log"):
             self._table.create_write_transaction(
                 _actions(added, removed),
                 "append",
@@ -373,7 +373,7 @@ class Snapshot:
 
     def with_same_rows(self, added: Sequence[DataFile], removed: Sequence[DataFile]) -> list[tuple[str, bytes]]:
         """Like `next_commit`, but for a commit that changes no data: it only moves rows or updates statistics."""
-        with damage("its log"):
+        with as_table_errors("its log"):
             actions = _actions(added, removed, changes_rows=False)
             self._table.create_write_transaction(actions, "append", self._table.schema(), **_keeping_logs())
         return self._new_files()
@@ -383,13 +383,13 @@ class Snapshot:
         import pyarrow as pa
         from deltalake import Schema
 
-        with damage("its log"):
+        with as_table_errors("its log"):
             self._table.alter.add_columns(Schema.from_arrow(pa.schema(fields)).fields, **_keeping_logs())
         return self._new_files()
 
     def with_schema(self, schema: Any, files: Sequence[DataFile]) -> list[tuple[str, bytes]]:
         """Build a commit that replaces the schema and all data files, and return its log files like `next_commit`."""
-        with damage("its log"):
+        with as_table_errors("its log"):
             self._table.create_write_transaction(_actions(files), "overwrite", schema, **_keeping_logs())
         return self._new_files()
 
@@ -399,7 +399,7 @@ class Snapshot:
         commit, checkpoint = commit_name(self.version + 1), checkpoint_name(self.version + 1)
         files = [(commit, (self._copy / commit).read_bytes())]
         if len(files[0][1]) > _LARGE_COMMIT_BYTES and not (self._copy / checkpoint).exists():
-            with damage("its log"):
+            with as_table_errors("its log"):
                 DeltaTable(self._copy).create_checkpoint()
         if (self._copy / checkpoint).exists():
             data = _compressed(self._copy / checkpoint)

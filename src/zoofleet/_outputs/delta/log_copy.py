@@ -145,7 +145,7 @@ class LogCopy:
     def _commit(self, version: int) -> bool:
         if not self._copy(name := commit_name(version)):
             return False
-        with damage("its log"), (self._target / name).open("rb") as file:
+        with as_table_errors("its log"), (self._target / name).open("rb") as file:
             for action in map(self._parsed, filter(bytes.strip, file)):
                 self._note(action)
         return True
@@ -158,7 +158,7 @@ class LogCopy:
         """
         if not all(map(self._copy, names)):
             return False
-        with damage(names[0]):
+        with as_table_errors(names[0]):
             if names[0].endswith(".json"):
                 path = self._target / names[0]
                 actions = list(map(self._parsed, filter(bytes.strip, path.read_bytes().splitlines())))
@@ -219,7 +219,7 @@ def checkpoint_name(version: int) -> str:
 
 
 @contextmanager
-def damage(what: str) -> Iterator[None]:
+def as_table_errors(what: str) -> Iterator[None]:
     """Convert errors of `deltalake` and `pyarrow` to InvalidArgumentError, and OS errors to UnavailableError.
 
     `what` names the file in the message.

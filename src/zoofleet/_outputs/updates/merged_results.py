@@ -27,7 +27,7 @@ from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 from zoofleet._outputs.updates.identity import Entry
 from zoofleet._outputs.updates.merging import Run, copy_finished, merge, own_files
 from zoofleet._outputs.updates.precedence import kept_notice
-from zoofleet._outputs.updates.result_file import ResultFile, naming
+from zoofleet._outputs.updates.result_file import ResultFile, errors_with_path
 from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._portable import legal_name
 
@@ -129,8 +129,8 @@ class FolderResults(ResultFile):
             self.mark_unfinished(self._marker)
         self._run.offset = self._complete_last_line()
         self._journal = (self._folder / _JOURNAL).open("wb", buffering=0)
-        self._log({"offset": self._run.offset, "check": self._check(self._run.offset)})
-        self._log({"weights": self._run.weights, "time": self._run.time})
+        self._write_journal({"offset": self._run.offset, "check": self._tail_checksum(self._run.offset)})
+        self._write_journal({"weights": self._run.weights, "time": self._run.time})
 
     def _remove_earlier(self) -> None:
         """Remove the earlier results with their label map and optical flow files. Annotated images stay."""
@@ -177,7 +177,7 @@ class FolderResults(ResultFile):
             name = self._names.new(item_id, model, is_readable=is_readable)
             preferred = self._preferred.new(item_id, model, is_readable=is_readable) if self.merges else name
             files[pattern.replace("NAME", name)] = pattern.replace("NAME", preferred)
-        self._log({"files": files})
+        self._write_journal({"files": files})
         if self.merges:
             self._run.files |= files
         for pattern in patterns:
@@ -197,7 +197,7 @@ class FolderResults(ResultFile):
             if self._journal is not None:
                 journal, self._journal = self._journal, None
                 journal.close()
-                with naming(self.path):
+                with errors_with_path(self.path):
                     self._file.flush()
                 if self.merges and self._has_changes():
                     self._commit(self._run)
@@ -212,12 +212,12 @@ class FolderResults(ResultFile):
             with suppress(FileNotFoundError, NotADirectoryError):
                 yield from (file.rpartition(".")[0] for file in os.listdir(self._folder / name))  # noqa: PTH208
 
-    def _log(self, entry: Mapping[str, Any]) -> None:
+    def _write_journal(self, entry: Mapping[str, Any]) -> None:
         if self._journal is not None:
-            with naming(self._folder / _JOURNAL):
+            with errors_with_path(self._folder / _JOURNAL):
                 self._journal.write(json_line(entry).encode())
 
-    def _check(self, offset: int) -> int:
+    def _tail_checksum(self, offset: int) -> int:
         """Return a checksum of the bytes just before `offset`, which shows whether a journal belongs to this file."""
         return zlib.crc32(self._read(max(offset - _CHECKED_BYTES, 0), offset))
 
@@ -263,7 +263,7 @@ class FolderResults(ResultFile):
                 logged |= entry
         if "renames" in logged:
             self._apply(logged["renames"], logged["stale"])
-        elif "offset" in logged and logged["check"] == self._check(logged["offset"]):
+        elif "offset" in logged and logged["check"] == self._tail_checksum(logged["offset"]):
             self._complete_last_line()
             killed = Run(logged["offset"], files, logged.get("weights", {}), time=logged.get("time", 0))
             self._commit(killed)
@@ -276,7 +276,7 @@ class FolderResults(ResultFile):
         merged = self._folder / _MERGED
         try:
             with (
-                naming(merged),
+                errors_with_path(merged),
                 self.path.open("rb", _BUFFER_BYTES) as file,
                 merged.open("wb", _BUFFER_BYTES) as target,
             ):
@@ -299,7 +299,7 @@ class FolderResults(ResultFile):
             self.written.protect(self._folder / name)
         self.written.expect_renames({self._folder / old: self._folder / new for old, new in renames.items()})
         # This journal line is the commit point: if the run is killed after it, the next run repeats `_apply`.
-        with naming(self._folder / _JOURNAL), (self._folder / _JOURNAL).open("ab") as journal:
+        with errors_with_path(self._folder / _JOURNAL), (self._folder / _JOURNAL).open("ab") as journal:
             journal.write(b"\n" + json_line({"renames": renames, "stale": stale}).encode())
             journal.flush()
             os.fsync(journal.fileno())

@@ -120,7 +120,7 @@ class ModelHistory:
 
         That is the case if it has classes that `model` lacks, and its file was moved or came from another machine.
         """
-        if self._named(stored) <= self._named(model):
+        if self._real_classes(stored) <= self._real_classes(model):
             return False
         return self._places(stored) != {model.place} or self.is_elsewhere(model, stored)
 
@@ -131,8 +131,8 @@ class ModelHistory:
         if places := {each.place for each in self.registered if each.is_copy(stored)}:
             is_likely = places == {model.place}
         else:  # on the Hugging Face Hub, a repository of the same name is more likely another owner's than retrained
-            classes = self._named(stored)
-            is_likely = not model.is_from_hub and bool(classes) and classes <= self._named(model)
+            classes = self._real_classes(stored)
+            is_likely = not model.is_from_hub and bool(classes) and classes <= self._real_classes(model)
         return is_likely and not self.is_elsewhere(model, stored)
 
     def _at_place(self, name: FileName) -> list[FileName]:
@@ -146,7 +146,7 @@ class ModelHistory:
     def _places(self, name: FileName) -> set[str]:
         return {each.place for each in self.registered if each.version == name.version}
 
-    def _named(self, name: FileName) -> set[str]:
+    def _real_classes(self, name: FileName) -> set[str]:
         return {each for each in self.classes[name] if not _PLACEHOLDER.fullmatch(each)}
 
 

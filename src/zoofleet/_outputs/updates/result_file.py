@@ -137,7 +137,7 @@ class ResultFile:
 
     def write_lines(self, lines: bytes) -> None:
         """Write already encoded JSON lines, after any that `hold` has buffered. Raises OSError if the write fails."""
-        with naming(self.path):
+        with errors_with_path(self.path):
             self.begin()
             held, self._held = self._held, []
             self._write(b"".join((*held, lines)))
@@ -170,7 +170,7 @@ class ResultFile:
         """Flush the file and release the lock. If this run created the file and never called `begin`, delete it."""
         if self._file.closed:
             return
-        with self._locks, naming(self.path), self._file:
+        with self._locks, errors_with_path(self.path), self._file:
             if self._is_new and not self._has_begun and not os.fstat(self._file.fileno()).st_size:
                 if WINDOWS:
                     self._file.close()
@@ -228,7 +228,7 @@ def _refusing(path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def naming(path: Path) -> Iterator[None]:
+def errors_with_path(path: Path) -> Iterator[None]:
     """Add `path` to any OSError in the block that has no file name, such as a failed write."""
     try:
         yield

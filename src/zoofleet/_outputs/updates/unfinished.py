@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
-from zoofleet._outputs.updates.result_file import naming
+from zoofleet._outputs.updates.result_file import errors_with_path
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class Unfinished:
     def write(self, folder: Path, name: str = RESULTS_FILE) -> None:
         """Atomically write this marker for the results file `name` in `folder`."""
         partial = _path(folder, name).with_suffix(".marker")
-        with naming(partial):
+        with errors_with_path(partial):
             partial.write_text(json.dumps(asdict(self)), "ascii")
         partial.replace(_path(folder, name))
 

@@ -22,7 +22,7 @@ from zoofleet._outputs.flat_table import FlatTable
 from zoofleet._outputs.image_ids import first_hashed
 from zoofleet._outputs.json_lines import file_records, json_line
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
-from zoofleet._outputs.updates.result_file import ResultFile, naming
+from zoofleet._outputs.updates.result_file import ResultFile, errors_with_path
 from zoofleet._outputs.updates.written_files import Checksum, WrittenFiles
 from zoofleet._runs.destination import Destination
 from zoofleet._runs.formats import Format
@@ -148,7 +148,7 @@ def _coco_task(client: Client, resolved: Task, tenant: str) -> vision_pb2.Task:
 
 def _write_coco(folder: Path, task: vision_pb2.Task, join: Join | None) -> list[Saved]:
     saved = []
-    with naming(folder / _COCO_FOLDER):
+    with errors_with_path(folder / _COCO_FOLDER):
         lines = (join or iter)(file_records(folder / RESULTS_FILE))
         records = [each for each in lines if each.get("model") == task.model]  # a merged folder may have other models
         (folder / _COCO_FOLDER).mkdir(exist_ok=True)
@@ -252,7 +252,7 @@ def replacing(target: Path) -> Iterator[BinaryIO]:
     """Yield a temporary file that replaces `target` when the block ends. A target edited by the user is backed up."""
     partial, written = target.with_name(f".{target.name}.part"), WrittenFiles(target)
     try:
-        with naming(target), partial.open("wb") as file:
+        with errors_with_path(target), partial.open("wb") as file:
             yield file
         checksum = Checksum.of(partial)
         if written.is_changed(target) and Checksum.of(target) != checksum:

@@ -108,7 +108,7 @@ class _Child:
             answer: _R | Exception = pickle.load(answers)  # noqa: S301 - from our own child
         except (OSError, EOFError, pickle.UnpicklingError):
             self.close()
-            raise ChildProcessError(_launcher.ending(self._process.returncode)) from None
+            raise ChildProcessError(_launcher.describe_exit(self._process.returncode)) from None
         if isinstance(answer, Exception):
             raise answer
         return answer

@@ -223,7 +223,7 @@ bool is_supported(const Params& p) {
         return false;
     }
     if (p.lanes != 4 && p.lanes != 8 && p.lanes != 16) return false;
-    if (p.pool && (p.groups != 1 || p.stride == 1 || p.residual)) return false;
+    if (p.pool && (p.groups != 1 || p.stride == 1 || p.in_channels >= 32 || p.residual)) return false;
     if (p.groups == 1) return p.dilation == 1 || is_winograd(p);
     return p.groups == p.in_channels && p.groups == p.out_channels;
 }

@@ -19,10 +19,10 @@ namespace zoofleet::conv {
 
 using Params = zoofleet_conv_params;
 
-constexpr int64_t kRows = 6;     // rows of the matrix kernel
-constexpr int64_t kLine = 16;    // floats in a cache line
-constexpr int64_t kDepth = 256;  // most terms of one product, so that its weights stay in the cache
-constexpr int64_t kPlanes = 36;  // of a Winograd tile
+constexpr int64_t kRows = 6;           // rows of the matrix kernel
+constexpr int64_t kLine = 16;          // floats in a cache line
+constexpr int64_t kDepth = 256;        // most terms of one product, so that its weights stay in the cache
+constexpr int64_t kWeightPlanes = 36;  // of a filter in Winograd's method
 
 constexpr int64_t ceil_div(int64_t a, int64_t b) { return (a + b - 1) / b; }
 constexpr int64_t round_up(int64_t a, int64_t b) { return ceil_div(a, b) * b; }
@@ -37,16 +37,20 @@ inline int64_t output_side(const Params& p, int64_t side) {
     return (side + 2 * p.padding - p.dilation * (p.kernel_size - 1) - 1) / p.stride + 1;
 }
 
-// With fewer than 16 channels, Winograd's transforms cost more than the multiplications that they save.
+// With few channels, Winograd's transforms cost more than the multiplications that they save.
 inline bool is_winograd(const Params& p) {
-    return p.groups == 1 && p.kernel_size == 3 && p.stride == 1 && p.padding == p.dilation &&
-           (p.dilation > 1 || std::min(p.in_channels, p.out_channels) >= 16);
+    if (p.groups != 1 || p.kernel_size != 3) return false;
+    const int64_t channels = std::min(p.in_channels, p.out_channels);
+    // Stride 2 saves less. Its largest filters meet small images, where reading four times the weights costs
+    // more.
+    if (p.stride == 2) return p.dilation == 1 && channels >= 32 && p.in_channels <= 100000 / p.out_channels;
+    return p.stride == 1 && p.padding == p.dilation && (p.dilation > 1 || channels >= 16);
 }
 
 // The packed weights: planes of panels (depth, panel), then the bias. Outputs are padded with zeros.
 struct Packing {
     explicit Packing(const Params& p)
-        : planes(is_winograd(p) ? kPlanes : 1),
+        : planes(is_winograd(p) ? kWeightPlanes : 1),
           depth(p.in_channels / p.groups * (is_winograd(p) ? 1 : p.kernel_size * p.kernel_size)),
           panel(p.groups > 1 ? p.out_channels : p.lanes * vectors(p)),
           outputs(round_up(p.out_channels, panel)) {}
@@ -206,6 +210,11 @@ struct Ahead {
     uintptr_t address = 0;
     int64_t bytes = 0;
 };
+
+// Prefetches the line that is `offset` floats after `base`, which may lie outside any array.
+ZOOFLEET_INLINE void prefetch(const float* base, int64_t offset) {
+    __builtin_prefetch(reinterpret_cast<const void*>(Ahead(base, offset, 0).address), 0, 2);
+}
 
 // sums (rows, panel) = inputs (rows, segments * depth) x weights (segments * depth, panel).
 struct Product {

@@ -160,7 +160,8 @@ typedef struct {
     int32_t activation;            // a zoofleet_activation
     int32_t residual;              // a zoofleet_residual
     int32_t pool;                  // 1: a 3x3 max pooling with stride 2 and padding 1 follows the activation;
-                                   // needs one group, a stride above 1 and no residual
+                                   // needs one group, a stride above 1, fewer than 32 input channels and
+                                   // no residual
     int64_t batch, height, width;  // of the input, which must be large enough for one output
     // Floats from one pixel to the next. A pitch above the number of channels selects some channels of a
     // wider tensor, so that concatenations and splits need no copies.

@@ -1,7 +1,7 @@
 """Convolutions in float32 on the CPU, for inference.
 
 Weights are packed once, whereas torch reorders them at every call. The activation, a residual addition and a max
-pooling run while the convolution's outputs are in the cache. Dense 3x3 convolutions of stride 1 use Winograd's method,
+pooling run while the convolution's outputs are in the cache. Most dense 3x3 convolutions use Winograd's method,
 which spreads a NaN or an infinite input as NaN over each 4x4 tile of outputs that reads it.
 
 These are not torch operators: they are never exported, and the dispatcher would cost more than a small convolution.
@@ -84,7 +84,7 @@ def conv2d(
         packed: the result of `pack_weights` for the same geometry.
         geometry: the convolution.
         activation: applied to the convolution's outputs.
-        pool: whether `MaxPool2d(3, 2, 1)` follows. Only for dense convolutions with a stride above 1.
+        pool: whether `MaxPool2d(3, 2, 1)` follows. Only if `can_pool` allows it.
 
     Returns:
         float32 (N, K, H', W'), channels-last.
@@ -129,7 +129,7 @@ def _packed_size(params: ConvParams, geometry: Geometry) -> int:
         raise InvalidArgumentError(
             f"{geometry}{' with pooling' if params.pool else ''} is not supported; accepted: 4, 8 or 16 "
             "lanes, dense or depthwise, dense dilation only for 3x3 with an unchanged size, and pooling only after a "
-            "dense convolution with a stride"
+            "dense convolution with a stride and fewer than 32 input channels"
         )
     return size
 

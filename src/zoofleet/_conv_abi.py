@@ -10,7 +10,7 @@ import enum
 from ctypes import c_int32, c_int64, c_void_p
 from typing import Final
 
-__all__ = ["SIGNATURES", "Activation", "ConvParams", "Residual"]
+__all__ = ["SIGNATURES", "Activation", "ConvParams", "Residual", "can_pool"]
 
 
 class Activation(enum.IntEnum):
@@ -40,6 +40,11 @@ class ConvParams(ctypes.Structure):
         *((name, c_int32) for name in ("lanes", "activation", "residual", "pool")),
         *((name, c_int64) for name in ("batch", "height", "width", "input_pitch", "output_pitch", "residual_pitch")),
     )
+
+
+def can_pool(in_channels: int, stride: int, groups: int) -> bool:
+    """Return whether the kernels can fuse a max pooling into a convolution, as for the stem of a ResNet."""
+    return groups == 1 and stride > 1 and in_channels < 32
 
 
 _PARAMS: Final = ctypes.POINTER(ConvParams)

@@ -1,12 +1,14 @@
 """The convolution kernels equal torch's at every vector width, also under the sanitizers."""
 
 import random
+from contextlib import nullcontext
 
 import pytest
 import torch
 from tests.ops import emulated
 from torch.nn import functional
 
+from zoofleet._conv_abi import can_pool
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops._convolution import Activation, Geometry, add_conv2d_, conv2d, pack_weights
 
@@ -17,7 +19,7 @@ ACTIVATIONS = {
     Activation.HARDSWISH: functional.hardswish,
     Activation.SILU: functional.silu,
 }
-METHODS = ["winograd", "direct", "pooled", "depthwise"]
+METHODS = ["winograd", "strided winograd", "direct", "pooled", "depthwise"]
 every_width = pytest.mark.parametrize("lanes", [4, 8, 16])
 
 
@@ -27,6 +29,8 @@ def random_geometry(method, lanes, rng):
         dilation = rng.choice([1, 1, 2, 3, 5])
         least = 16 if dilation == 1 else 1
         return Geometry(max(channels, least), max(outputs, least), 3, 1, dilation, dilation, 1, lanes)
+    if method == "strided winograd":
+        return Geometry(max(channels, 32), max(outputs, 32), 3, 2, rng.choice([1, 1, 0, 3]), 1, 1, lanes)
     size, stride = rng.choice([1, 1, 2, 3, 3, 5, 7]), rng.randint(2 if method == "pooled" else 1, 3)
     padding = rng.choice([size // 2, size // 2, 0, size])
     if method == "depthwise":
@@ -34,6 +38,8 @@ def random_geometry(method, lanes, rng):
         return Geometry(channels, channels, size, stride, padding, rng.choice([1, 1, 2]), channels, lanes)
     if (size, stride, padding) == (3, 1, 1):
         channels = min(channels, 7)
+    elif (size, stride) == (3, 2) or method == "pooled":
+        channels = min(channels, 31)
     return Geometry(channels, outputs, size, stride, padding, 1, 1, lanes)
 
 
@@ -79,7 +85,9 @@ def test_equals_torch_on_odd_shapes(method, lanes, monkeypatch):
 
 
 @every_width
-@pytest.mark.parametrize("shape", [(531, 131, 3, 1, 1), (531, 131, 3, 2, 1), (1100, 250, 1, 1, 0), (3, 96, 16, 16, 0)])
+@pytest.mark.parametrize(
+    "shape", [(531, 131, 3, 1, 1), (531, 131, 3, 2, 1), (531, 190, 3, 2, 1), (1100, 250, 1, 1, 0), (3, 96, 16, 16, 0)]
+)
 def test_equals_torch_on_sums_that_are_split(shape, lanes):
     geometry = Geometry(*shape, lanes=lanes)
     tensors = random_tensors(geometry, random.Random(0), sides=[11])
@@ -97,7 +105,7 @@ def test_equals_torch_on_nan_and_infinity(method, lanes):
             images[(0, *(rng.randrange(length) for length in images.shape[1:]))] = value
             options = {"pool": True} if method == "pooled" else {"add": rng.random() < 0.5}
             output, expected = both_results(images, weight, bias, geometry, activation, **options)
-            if method == "winograd":
+            if method.endswith("winograd"):
                 # NaN may spread over the tiles that read the value, but never to another image.
                 spread = output.isnan()
                 assert not spread[1:].any() and spread[0].any(0).sum() <= 8 * 8
@@ -123,6 +131,14 @@ def test_sanitizers_find_nothing(tmp_path):
     sources = "convolution.cpp depthwise.cpp matrix_product.cpp winograd.cpp"
     selected = __file__, graphs, "-k", "equals_torch or random_graphs"
     emulated.assert_pass_sanitized(tmp_path, sources, 40, *selected)
+
+
+@pytest.mark.parametrize(("channels", "stride", "groups"), [(31, 2, 1), (32, 2, 1), (3, 1, 1), (8, 2, 8)])
+def test_can_pool_agrees_with_the_kernels(channels, stride, groups):
+    geometry = Geometry(channels, 8, 3, stride, 1, 1, groups)
+    packed = pack_weights(torch.ones(8, channels // groups, 3, 3), None, geometry)
+    with nullcontext() if can_pool(channels, stride, groups) else pytest.raises(InvalidArgumentError, match="pooling"):
+        assert conv2d(torch.ones(1, channels, 8, 8), packed, geometry, pool=True).shape == (1, 8, 2, 2)
 
 
 SMALL = Geometry(3, 2, 3, 2)

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate
 
+from zoofleet._conv_abi import can_pool
 from zoofleet.models import mobilenetv2, mobilenetv3
 from zoofleet.models._utils import IntermediateLayerGetter
 from zoofleet.models.ops import FeaturePyramidNetwork
@@ -76,7 +77,8 @@ class _Convolution(nn.Module):
         if type(layer) in _ACTIVATIONS and self.activation is Activation.IDENTITY:
             self.activation = _ACTIVATIONS[type(layer)]
             return True
-        if type(layer) is nn.MaxPool2d and self.geometry.groups == 1 and self.geometry.stride > 1:
+        geometry = self.geometry
+        if type(layer) is nn.MaxPool2d and can_pool(geometry.in_channels, geometry.stride, geometry.groups):
             options = (layer.kernel_size, layer.stride, layer.padding, layer.dilation)
             self.pool = options == (3, 2, 1, 1) and not layer.ceil_mode and not layer.return_indices
             return self.pool

@@ -27,6 +27,7 @@ class RandomGraph:
         self.images.append(self.convolution(self.images[0], channels=self.rng.choice(CHANNELS[2:]), groups=1))
         steps = [self.convolution] * 4 + [self.concat, self.residual, self.split] * 2
         steps += [self.activation, self.excite, self.pool, self.stem, self.upsample, self.slice, self.foreign]
+        steps += [self.pyramid]
         for _ in range(self.rng.randint(4, 24)):
             source = self.images[-1] if self.rng.random() < 0.6 else self.rng.choice(self.images)
             self.images.append(self.rng.choice(steps)(source))
@@ -146,6 +147,15 @@ class RandomGraph:
         rule = dict(zip(("coordinate_transformation_mode", "nearest_mode"), self.rng.choice(modes), strict=True))
         like = source._replace(sides=tuple(side * factor for side in source.sides))
         return self.node("Resize", source, "", [1.0, 1.0, factor, factor], like=like, **rule)
+
+    def pyramid(self, source):
+        """Upsample, concatenate with a finer image and convolve, as the neck of YOLO does."""
+        large = self.upsample(source)
+        fine = self.convolution(large, keeps_size=True)
+        parts = self.rng.choice([(large, fine), (large, fine), (large, large), (fine, large)])
+        joined = self.node("Concat", *parts, like=large._replace(channels=sum(x.channels for x in parts)), axis=1)
+        self.images += [joined] * (self.rng.random() < 0.3)
+        return self.convolution(joined, groups=1, size=1, keeps_size=True)
 
     def foreign(self, source):
         kind = self.rng.choice(["LeakyRelu", "Softmax", "Transpose", "scale"])

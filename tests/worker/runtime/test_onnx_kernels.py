@@ -67,6 +67,16 @@ def test_a_block_of_yolo_is_four_calls_without_copies():
     assert [call.__name__ for call in program.calls] == ["convolve"] * 4
 
 
+def test_a_pyramid_convolves_its_coarse_level_before_upsampling_it():
+    tail = "f = Conv<strides = [2, 2]>(e, down) g = Resize(f, , scales) h = Concat<axis = 1>(g, e) y = Conv(h, merge)"
+    file = yolo_block(tail, down=weights(40, 24, 1, 1), scales=np.array([1.0, 1, 2, 2]), merge=weights(8, 64, 1, 1))
+    ours, images = partitioned(file), photos()
+    assert_close(ours.run(images)["y"], CpuSession(file, 1).run(images, ["y"])[0])
+    (program,) = ours._workspace.programs.values()
+    assert max(array.shape[3] for array in program.arrays.values() if array.shape[1:3] == (24, 20)) == 48
+    assert not any(array.shape == (1, 24, 20, 40) for array in program.arrays.values())
+
+
 def test_results_depend_neither_on_the_batch_nor_on_other_threads():
     ours, images = partitioned(yolo_block()), photos(16, 96, 96)
     together = ours.run(images)["y"]

@@ -14,7 +14,9 @@ import numpy as np
 
 from zoofleet._conv_abi import SIGNATURES, Activation, ConvParams, Residual
 
-_LINE_FLOATS: Final = 16
+LINE_FLOATS: Final = 16
+"""The number of floats in a cache line."""
+
 _OUT_OF_MEMORY: Final = 3
 
 
@@ -116,8 +118,8 @@ class Library:
 
 def aligned_floats(count: int) -> np.ndarray:
     """Return an uninitialized float32 array (count,) that starts at a cache line."""
-    memory = np.empty(count + _LINE_FLOATS, np.float32)
-    start = -(memory.ctypes.data // 4) % _LINE_FLOATS
+    memory = np.empty(count + LINE_FLOATS, np.float32)
+    start = -(memory.ctypes.data // 4) % LINE_FLOATS
     return memory[start : start + count]
 
 

@@ -1,4 +1,4 @@
-"""Recognizes the nodes of an ONNX graph that can run on channels-last images, and fuses them into convolutions.
+"""Recognizes the nodes of an ONNX graph that can run on channels-last images.
 
 An *image* is a float32 tensor (N, C, H, W) whose number of channels is known: the input of a convolution, or the output
 of a recognized node. The graph is untrusted, so a node is recognized only if all of its attributes are understood.
@@ -6,8 +6,7 @@ of a recognized node. The graph is untrusted, so a node is recognized only if al
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, TypeAlias
 
@@ -17,6 +16,9 @@ from onnx import helper, numpy_helper
 
 from zoofleet._conv_abi import Activation, Residual
 from zoofleet.worker.runtime.onnx.kernels.library import Geometry, Library, PackedWeights
+
+RESERVED: Final = "zoofleet "
+"""The prefix of the names of the tensors that Zoofleet adds to a graph."""
 
 _MAX_SIZE: Final = 64
 """The largest kernel size, stride, padding, dilation or scale that is recognized."""
@@ -113,6 +115,7 @@ class Recognizer:
         self.channels: dict[str, int] = {}
         self._constants = {tensor.name: tensor for tensor in graph.initializer}
         self._library = library
+        self._producers: dict[str, Operator] = {}
         self._averaged: set[str] = set()  # tensors that are computed from global means alone
 
     def operators_of(self, node: onnx.NodeProto) -> list[Operator] | None:
@@ -126,8 +129,10 @@ class Recognizer:
         if node.op_type != "Conv" and node.input[0] not in self.channels:
             return None
         found = convert(self, node, {each.name: helper.get_attribute_value(each) for each in node.attribute})
-        if found is None or [operator.output for operator, _ in found] != list(node.output):
+        outputs = [operator.output for operator, _ in found or () if not operator.output.startswith(RESERVED)]
+        if not found or outputs != list(node.output):
             return None
+        self._producers.update({operator.output: operator for operator, _ in found})
         self.channels.update({operator.output: channels for operator, channels in found})
         return [operator for operator, _ in found]
 
@@ -158,7 +163,33 @@ class Recognizer:
         if not fits_source or not self._library.supports(geometry):
             return None
         self.channels[source] = geometry.in_channels
+        is_pointwise = (*window, groups) == (1, 1, 0, 1, 1)
+        if is_pointwise and (found := self._convolution_before_upsampling(source, node.output[0], weight, bias)):
+            return found
         return [(Convolution((source,), node.output[0], self._library.pack(geometry, weight, bias)), len(weight))]
+
+    def _convolution_before_upsampling(self, source: str, output: str, weight: np.ndarray, bias: np.ndarray) -> _Found:
+        """Split the 1x1 convolution of a concatenation of an upsampled image and another, as in feature pyramids.
+
+        The first part is convolved before it is upsampled, when it has far fewer pixels, and added as a residual.
+        """
+        concat = self._producers.get(source)
+        if not isinstance(concat, Concat) or len(concat.inputs) != 2:
+            return None
+        upsample = self._producers.get(concat.inputs[0])
+        if not isinstance(upsample, Upsample):
+            return None
+        count, split = len(weight), self.channels[upsample.output]
+        coarse, fine = (
+            self._library.pack(Geometry(part.shape[1], count, 1, 1, 0, 1, 1), part, added)
+            for part, added in ((weight[:, :split], np.zeros_like(bias)), (weight[:, split:], bias))
+        )
+        small, large = f"{RESERVED}small: {output}", f"{RESERVED}upsampled: {output}"
+        return [
+            (Convolution(upsample.inputs, small, coarse), count),
+            (Upsample((small,), large, upsample.factor), count),
+            (Convolution((concat.inputs[1], large), output, fine, residual=Residual.BEFORE_ACTIVATION), count),
+        ]
 
     def _binary(self, node: onnx.NodeProto, _: dict[str, Any]) -> _Found:
         counts = {self.channels.get(name) for name in node.input}
@@ -270,64 +301,3 @@ def _window(attributes: Mapping[str, Any], sides: Sequence[int]) -> tuple[int, i
     size, stride, padding, dilation = (int(each[0]) for each in given)
     is_valid = min(size, stride, padding + 1, dilation) >= 1 and max(size, stride, padding, dilation) <= _MAX_SIZE
     return (size, stride, padding, dilation) if is_valid else None
-
-
-def fused(operators: Sequence[Operator], kept: set[str]) -> list[Operator]:
-    """Merge activations, residual additions and poolings into the convolutions before them.
-
-    Args:
-        operators: the operators of one stage, in order.
-        kept: the tensors that are used outside of the stage, and so must exist.
-    """
-    uses = Counter(name for operator in operators for name in operator.inputs)
-    uses.update(kept)
-    by_output: dict[str, Operator] = {}
-    for operator in operators:
-        merged, absorbed = next(_merges(operator, by_output, uses), (operator, ()))
-        for name in absorbed:
-            del by_output[name]
-        by_output[merged.output] = merged  # at the last operator's position, where all of its inputs exist
-    return list(by_output.values())
-
-
-def _merges(
-    operator: Operator, earlier: Mapping[str, Operator], uses: Counter[str]
-) -> Iterator[tuple[Convolution, tuple[str, ...]]]:
-    """Yield the convolutions that could replace an operator, each with the outputs of the operators that it absorbs."""
-    for name, other in zip(operator.inputs, reversed(operator.inputs), strict=True):
-        conv = earlier.get(name)
-        if not isinstance(conv, Convolution) or conv.pool:
-            continue
-        moved, is_linear = replace(conv, output=operator.output), conv.activation is Activation.IDENTITY
-        if isinstance(operator, MaxPool) and uses[name] == 1:
-            geometry = conv.weights.geometry
-            is_stem = geometry.groups == 1 and geometry.stride > 1 and not conv.residual
-            if is_stem and (operator.size, operator.stride, operator.padding) == (3, 2, 1):
-                yield replace(moved, pool=True), (name,)
-        if not isinstance(operator, Elementwise):
-            continue
-        if operator.kind == "add" and uses[name] == 1 and not conv.residual and not operator.may_broadcast:
-            when = Residual.BEFORE_ACTIVATION if is_linear else Residual.AFTER_ACTIVATION
-            yield replace(moved, inputs=(*conv.inputs, other), residual=when), (name,)
-        elif is_linear and uses[name] == 1 and (activation := _activation_of(operator)):
-            yield replace(moved, activation=activation), (name,)
-        elif is_linear and operator.kind == "mul" and (uses[name], uses[other]) == (2, 1):
-            gate = earlier.get(other)
-            if isinstance(gate, Elementwise) and gate.inputs == (name,) and (activation := _gated_by(gate)):
-                yield replace(moved, activation=activation), (name, other)
-
-
-def _activation_of(operator: Elementwise) -> Activation | None:
-    if operator.kind == "hardswish":
-        return Activation.HARDSWISH
-    if operator.kind == "clamp" and (operator.scale, operator.shift, operator.low) == (1, 0, 0):
-        return {np.inf: Activation.RELU, 6.0: Activation.RELU6}.get(operator.high)
-    return None
-
-
-def _gated_by(gate: Elementwise) -> Activation | None:
-    """Return the activation `x * gate(x)`, if the kernels have it."""
-    if gate.kind == "sigmoid":
-        return Activation.SILU
-    is_hard = gate.kind == "clamp" and (gate.shift, gate.low, gate.high) == (0.5, 0, 1)
-    return Activation.HARDSWISH if is_hard and abs(gate.scale - 1 / 6) < 1e-7 else None

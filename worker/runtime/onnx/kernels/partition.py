@@ -14,11 +14,12 @@ import numpy as np
 import onnx
 from onnx import TensorProto, helper
 
+from zoofleet.worker.runtime.onnx.kernels.fusion import fused
 from zoofleet.worker.runtime.onnx.kernels.library import Library, UnsupportedError
-from zoofleet.worker.runtime.onnx.kernels.operators import Convolution, Operator, Recognizer, fused
+from zoofleet.worker.runtime.onnx.kernels.operators import RESERVED, Convolution, Operator, Recognizer
 from zoofleet.worker.runtime.onnx.kernels.stage import Stage, Workspace
 
-_LAST: Final = "zoofleet channels last: "
+_LAST: Final = RESERVED + "channels last: "
 """The prefix of the name of an image's channels-last copy."""
 
 _MAX_STAGES: Final = 128
@@ -57,8 +58,10 @@ class PartitionedGraph:
         nodes, operators, levels = _assign(graph, recognizer)
         if not any(isinstance(each, Convolution) for stage in operators.values() for each in stage):
             raise UnsupportedError("the kernels support none of its convolutions")
-        if len(nodes) + len(operators) > _MAX_STAGES or any(name.startswith(_LAST) for name in levels):
+        if len(nodes) + len(operators) > _MAX_STAGES:
             raise UnsupportedError(f"it would need {len(nodes) + len(operators)} stages")
+        if any(name.startswith(RESERVED) for name in (self._input.name, *levels)):
+            raise UnsupportedError(f"the name of a tensor starts with {RESERVED!r}")
         # The graph's outputs are read by a last stage of ONNX Runtime, which transposes them if necessary.
         results = [value.name for value in graph.output]
         last_level = max((*nodes, max(operators) + 1))
@@ -77,7 +80,8 @@ class PartitionedGraph:
         for level in range(last_level + 1):
             outputs = [name for name, made in levels.items() if made == level and readers[name] - {level}]
             if level in operators:
-                self._stages.append(Stage(library, fused(operators[level], set(outputs)), recognizer.channels, outputs))
+                if needed := fused(operators[level], set(outputs)):
+                    self._stages.append(Stage(library, needed, recognizer.channels, outputs))
                 continue
             wanted = [name for name in outputs if _has_even(readers[name] - {level})]
             wanted += [_LAST + name for name in outputs if any(reader % 2 for reader in readers[name])]

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 
 from zoofleet.worker.runtime.onnx.kernels import numpy_ops
-from zoofleet.worker.runtime.onnx.kernels.library import Library, UnsupportedError, aligned_floats
+from zoofleet.worker.runtime.onnx.kernels.library import LINE_FLOATS, Library, UnsupportedError, aligned_floats
 from zoofleet.worker.runtime.onnx.kernels.operators import (
     Concat,
     Convolution,
@@ -34,7 +34,6 @@ _GROUP_FLOATS: Final = 2 * 1024 * 1024
 """Images of a batch run together while their buffers need at most this many floats, so that they stay in the cache."""
 
 _CACHED_PROGRAMS: Final = 256
-_LINE_FLOATS: Final = 16
 
 
 class _Place(NamedTuple):
@@ -84,7 +83,7 @@ class Stage:
         self._places = {name: _Place(name, 0) for name in self.inputs}
         for operator in operators:
             self._place(operator)
-        self._layouts: dict[tuple[_Size, ...], tuple[dict[str, _Size], dict[str, int], int]] = {}
+        self._allocations: dict[tuple[_Size, ...], tuple[dict[str, _Size], dict[str, int], int]] = {}
 
     def run(self, workspace: Workspace, inputs: Sequence[np.ndarray]) -> list[np.ndarray]:
         """Return the contiguous outputs for inputs with any strides. All are float32 (N, H, W, C).
@@ -97,7 +96,7 @@ class Stage:
             if array.dtype != np.float32 or array.ndim != 4 or array.shape[::3] != (count, self._channels[name]):
                 raise UnsupportedError(f"{name!r:.80} is {array.dtype} {array.shape}")
         input_sizes = tuple((array.shape[1], array.shape[2]) for array in inputs)
-        sizes, _, floats = self._layout(input_sizes)
+        sizes, _, floats = self._allocate(input_sizes)
         outputs = [np.empty((count, *sizes[name], self._channels[name]), np.float32) for name in self.outputs]
         step = max(_GROUP_FLOATS // floats, 1)
         for first in range(0, count, step):
@@ -140,9 +139,9 @@ class Stage:
                 return True
         return False
 
-    def _layout(self, input_sizes: tuple[_Size, ...]) -> tuple[dict[str, _Size], dict[str, int], int]:
+    def _allocate(self, input_sizes: tuple[_Size, ...]) -> tuple[dict[str, _Size], dict[str, int], int]:
         """Return each tensor's size, each buffer's offset, and the total. The last two are in floats per image."""
-        if (known := self._layouts.get(input_sizes)) is not None:
+        if (known := self._allocations.get(input_sizes)) is not None:
             return known
         sizes = dict(zip(self.inputs, input_sizes, strict=True))
         for operator in self._operators:
@@ -157,19 +156,19 @@ class Stage:
             if buffer not in offsets:
                 live = {name: span for name, span in live.items() if last_use[name] >= step}
                 height, width = sizes[buffer]
-                floats = -(-height * width * self._channels[buffer] // _LINE_FLOATS) * _LINE_FLOATS
+                floats = -(-height * width * self._channels[buffer] // LINE_FLOATS) * LINE_FLOATS
                 offsets[buffer] = start = _first_gap(sorted(live.values()), floats)
                 live[buffer], total = (start, start + floats), max(total, start + floats)
-        if len(self._layouts) >= _CACHED_PROGRAMS:
-            self._layouts = {}
-        self._layouts[input_sizes] = sizes, offsets, total
+        if len(self._allocations) >= _CACHED_PROGRAMS:
+            self._allocations = {}
+        self._allocations[input_sizes] = sizes, offsets, total
         return sizes, offsets, total
 
     def _program(self, workspace: Workspace, input_sizes: tuple[_Size, ...], count: int) -> _Program:
         """Return the calls for `count` images of these sizes in this thread's memory."""
         if (program := workspace.programs.get(key := (self, input_sizes, count))) is not None:
             return program
-        sizes, offsets, floats = self._layout(input_sizes)
+        sizes, offsets, floats = self._allocate(input_sizes)
         if len(workspace.memory) < count * floats or len(workspace.programs) >= _CACHED_PROGRAMS:
             workspace.programs.clear()
         if len(workspace.memory) < count * floats:

@@ -75,6 +75,7 @@ ZOOFLEET_INLINE void multiply_rows(const Product& m, int64_t first, Prefetcher& 
 template <int N>
 struct Multiply {
     const Product& m;
+    int64_t residual_pitch;
 
     template <int W>
     ZOOFLEET_INLINE void run() const {
@@ -88,6 +89,10 @@ struct Multiply {
                 for (int64_t r = first; m.target.output && m.prefetch_output && r < end; ++r) {
                     const float* pixel = m.target.output + r * m.output_pitch;
                     for (int64_t k = 0; k < m.channels; k += kLine) __builtin_prefetch(pixel + k, 1, 2);
+                }
+                for (int64_t r = first; m.target.residual && r < end; ++r) {
+                    for (int64_t k = 0; k < m.channels; k += kLine)
+                        prefetch(m.target.residual, r * residual_pitch + k);
                 }
                 if (end - first > 4) {
                     multiply_rows<W, N, kRows>(m, first, large, small);
@@ -122,7 +127,8 @@ struct FinishRows {
 }  // namespace
 
 void multiply(const Params& p, const Product& product) {
-    product.panel == 4 * p.lanes ? run(p.lanes, Multiply<4>{product}) : run(p.lanes, Multiply<2>{product});
+    product.panel == 4 * p.lanes ? run(p.lanes, Multiply<4>{product, p.residual_pitch})
+                                 : run(p.lanes, Multiply<2>{product, p.residual_pitch});
     if (product.target.output) run(p.lanes, FinishRows{p, product});
 }
 

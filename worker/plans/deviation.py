@@ -31,6 +31,7 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet.models.ops import box_iou
 from zoofleet.worker.plans.regions import calls
 from zoofleet.worker.runtime.onnx.execution import CLEAR_SCORE
+from zoofleet.worker.runtime.tolerance import EXACT_ATOL, EXACT_RTOL
 
 MIN_COSINE: Final = 0.995
 """Minimum cosine similarity between a plan's output and EXACT's. It corresponds to a relative error of 0.1.
@@ -47,14 +48,6 @@ Folding and fusing change where values are rounded. The measured ratios were 0.3
 
 _FLOAT32_ERROR: Final = 1e-4
 """Relative error that is always allowed, because float32 sums depend on the order of their terms."""
-
-_EXACT_RTOL: Final = 1e-3
-_EXACT_ATOL: Final = 1e-4
-"""Tolerance for each value of a plan that serves EXACT, compared with eager torch.
-
-`_EXACT_RTOL` is relative to the value, and `_EXACT_ATOL` is in standard deviations of its tensor. The zoo's golden
-tests use the same tolerance, to allow for differences between CPUs.
-"""
 
 _CLEAR_MARGIN: Final = 0.1
 """Lead of the top class over the second, in standard deviations of the logits, above which they must not swap.
@@ -269,7 +262,7 @@ def rounding(wanted: Any, given: Any) -> float:
     for one, other in zip(_leaves(wanted), _leaves(given), strict=True):
         if one.shape != other.shape or not other.isfinite().all():
             return math.inf
-        tolerance = _EXACT_RTOL * one.abs() + _EXACT_ATOL * one.std(correction=0)
+        tolerance = EXACT_RTOL * one.abs() + EXACT_ATOL * one.std(correction=0)
         worst = max(worst, float(((other - one).abs() / tolerance).nan_to_num(0.0).max()))  # 0 / 0 is no error
     return worst
 

@@ -18,10 +18,7 @@ from zoofleet.worker.runtime.onnx.kernels.library import Library, UnsupportedErr
 from zoofleet.worker.runtime.onnx.kernels.partition import PartitionedGraph
 from zoofleet.worker.runtime.onnx.sessions import CpuSession, KernelReport, open_session, simplified
 from zoofleet.worker.runtime.onnx.yolo_softmax import expand_softmax
-
-_RTOL: Final = 1e-3
-_ATOL: Final = 1e-4
-"""EXACT's tolerance for each value: relative to the value, and in standard deviations of its tensor."""
+from zoofleet.worker.runtime.tolerance import EXACT_ATOL, EXACT_RTOL
 
 _VALIDATED_IMAGES: Final = 2
 """The number of images of a batch that are compared with ONNX Runtime."""
@@ -151,7 +148,7 @@ def _rounding(wanted: np.ndarray, given: np.ndarray) -> float:
     if wanted.shape != given.shape:
         return math.inf
     with np.errstate(all="ignore"):
-        allowed = _RTOL * np.abs(wanted) + (_ATOL * wanted.std() + np.finfo(np.float32).tiny)
+        allowed = EXACT_RTOL * np.abs(wanted) + (EXACT_ATOL * wanted.std() + np.finfo(np.float32).tiny)
         return float((np.abs(given - wanted) / allowed).max())
 
 

@@ -77,6 +77,16 @@ def test_a_pyramid_convolves_its_coarse_level_before_upsampling_it():
     assert not any(array.shape == (1, 24, 20, 40) for array in program.arrays.values())
 
 
+def test_a_resize_to_the_size_of_the_input_keeps_the_kernels():
+    """The export of `interpolate(low, size=x.shape[2:])` computes a part of the sizes before the first convolution."""
+    tail = "low = Conv<strides = [2, 2]>(e, down) sides = Shape<start = 2>(x) first = Shape<end = 2>(low) "
+    tail += 'sizes = Concat<axis = 0>(first, sides) y = Resize<mode = "linear">(low, , , sizes)'
+    session = session_with_times(file := yolo_block(tail, down=weights(8, 24, 1, 1)), (1, 2))
+    for size in ((24, 20), (13, 17), (9, 30)):
+        assert_answers_right(session, file, photos(2, *size))
+    assert session.report.is_used, session.report.message
+
+
 def test_results_depend_neither_on_the_batch_nor_on_other_threads():
     ours, images = partitioned(yolo_block()), photos(16, 96, 96)
     together = ours.run(images)["y"]

@@ -163,8 +163,10 @@ def _transpose(source: str, target: str, *order: int) -> onnx.NodeProto:
 
 
 def _declared(output: Any) -> onnx.ValueInfoProto:
-    """Return the declaration of a session's output as another session's input, without its shape."""
+    """Return the declaration of a session's output as another session's input."""
     name = output.type.removeprefix("tensor(").removesuffix(")").upper()
     if name not in TensorProto.DataType.keys():  # noqa: SIM118 - not a dictionary
         raise UnsupportedError(f"{output.name!r:.80} is a {output.type}")
-    return helper.make_tensor_value_info(output.name, TensorProto.DataType.Value(name), None)
+    # ONNX Runtime rejects a `Resize` whose list of sizes has no known length. It reports an unknown rank as `[]`.
+    shape = [size if isinstance(size, int) else None for size in output.shape] or None
+    return helper.make_tensor_value_info(output.name, TensorProto.DataType.Value(name), shape)

@@ -14,6 +14,7 @@ from typing import Any, Final
 import numpy as np
 import onnx
 
+from zoofleet._serving.server.allocator import return_free_memory
 from zoofleet.worker.runtime.onnx.kernels.library import Library, UnsupportedError
 from zoofleet.worker.runtime.onnx.kernels.partition import PartitionedGraph
 from zoofleet.worker.runtime.onnx.sessions import CpuSession, KernelReport, open_session, simplified
@@ -68,6 +69,13 @@ class KernelSession:
 
     def run(self, images: np.ndarray, names: Sequence[str]) -> list[Any]:
         """Return the named outputs for images (N, 3, h, w)."""
+        was_comparing = self._reference is not None
+        outputs = self._run(images, names)
+        if was_comparing and self._reference is None:
+            return_free_memory()  # the weights and activations of the engine that lost
+        return outputs
+
+    def _run(self, images: np.ndarray, names: Sequence[str]) -> list[Any]:
         if (graph := self._graph) is None:
             return self._plain_session().run(images, names)
         taken = np.ascontiguousarray(images[:, :1]) if self._is_gray else images

@@ -64,6 +64,8 @@ def test_every_command_with_our_option_names_it(path, typed, ours):
         ("models add", "imgsz=640", "--input-size 640"),
         ("submit", "--device 0", "zoofleet up --device"),
         ("up", "device=cpu", "--device cpu"),
+        ("up", "--exact-engine eager", "Set ZOOFLEET_EXACT_ENGINE before you start or restart"),
+        ("submit", "--exact-engine=eager", "Set ZOOFLEET_EXACT_ENGINE before you start or restart"),
         ("worker", "--batch 8", "--batch-size"),
         ("video", "--project runs", "--out."),
         ("cameras add", "--project runs", "--output-uri"),

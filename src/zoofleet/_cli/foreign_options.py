@@ -1,4 +1,7 @@
-"""Suggests Zoofleet's equivalents of Ultralytics and torchvision options. Passing those options is still an error."""
+"""Suggests a command's equivalents of the options of Ultralytics, torchvision and `zoofleet worker`.
+
+Passing those options is still an error.
+"""
 
 from __future__ import annotations
 
@@ -111,4 +114,18 @@ def _advice(name: str, value: str, path: str, takes_value: Mapping[str, bool]) -
             shown = f"{ours} {printable(value)}" if value and takes_value.get(ours) else ours
             return f"The equivalent is {shown}."
     pointers = (text for names, text in POINTERS.items() if name in names.split())
-    return next(pointers, "") if path in _RUN_MODELS else ""
+    if path in _RUN_MODELS:
+        return next(pointers, "") or _advice_on_setting(name)
+    return _advice_on_setting(name) if path == "up" else ""
+
+
+def _advice_on_setting(name: str) -> str:
+    """Return how to give an option of `zoofleet worker` to a local cluster. Empty for any other option."""
+    from zoofleet._serving.settings import settings_of
+    from zoofleet.worker.config import WorkerConfig
+
+    for setting in settings_of(WorkerConfig):
+        # A local cluster chooses its own addresses, and the client has security options of the same names.
+        if setting.option == f"--{name}" and setting.panel not in ("", "Security"):
+            return f"It is a setting of the workers. Set {setting.variable} before you start or restart the cluster."
+    return ""

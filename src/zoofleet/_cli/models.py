@@ -119,21 +119,25 @@ def list_(
 
 def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: str, as_json: bool) -> None:
     from zoofleet import TaskName
+    from zoofleet._cli.workers import weight_names
+    from zoofleet._terminal.job_table import file_names
 
-    listing = table("model", "task", ">memory", "worker", "pinned", "fast")
-    places: list[LoadedModel] = []
     with connect(address) as client:
-        for model in client.list_models(task=TaskName[kind.name] if kind else None):
-            if _wanted(model.name.removeprefix("models/"), patterns):
-                places += model.loaded_models
-                for place in model.loaded_models:
-                    task = model.task.field.replace("_", "-")
-                    pinned = "pinned" if place.pinned else ""
-                    plans = "\n".join(dict.fromkeys(escape(_plan(plan)) for plan in place.plans))
-                    listing.add_row(
-                        escape(place.model), task, format_bytes(place.memory_bytes), escape(place.worker), pinned, plans
-                    )
-    print_list(places, "loaded models", lambda _: listing, as_json)
+        found = [
+            (model.task.field.replace("_", "-"), place)
+            for model in client.list_models(task=TaskName[kind.name] if kind else None)
+            if _wanted(model.name.removeprefix("models/"), patterns)
+            for place in model.loaded_models
+        ]
+        names = weight_names(client, (place.model for _, place in found))
+    files = file_names(names.get(place.model, place.model) for _, place in found)
+    listing = table("model", "task", ">memory", "worker", "pinned", "plans")
+    for task, place in found:
+        name, pinned = names.get(place.model, place.model), "pinned" if place.pinned else ""
+        plans = "\n".join(dict.fromkeys(escape(_plan(plan)) for plan in place.plans))
+        memory = format_bytes(place.memory_bytes)
+        listing.add_row(escape(files.get(name, name)), task, memory, escape(place.worker), pinned, plans)
+    print_list([place for _, place in found], "loaded models", lambda _: listing, as_json)
 
 
 def _described(builder: str) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
@@ -72,12 +72,17 @@ def show(name: _Name, as_json: AsJson = False, address: Address = DEFAULT_ADDRES
         print_fields([*fields, ("address", escape(worker.address)), ("version", escape(worker.version))], width=16)
 
 
+def weight_names(client: Client, models: Iterable[str]) -> dict[str, str]:
+    """Map the digests of the caller's custom weights to their names. Empty if none of `models` is named by a digest."""
+    if any(map(is_pinned, models)):
+        with suppress(ZoofleetError):  # the caller may not be allowed to list weights
+            return {each.pinned_model: each.model for each in client.list_weights()}
+    return {}
+
+
 def with_weight_names(client: Client, workers: Sequence[Worker]) -> list[Worker]:
     """Return copies of workers in which the caller's loaded custom weights appear by name instead of by digest."""
-    names = {}
-    if any(is_pinned(loaded.model) for worker in workers for loaded in worker.loaded_models):
-        with suppress(ZoofleetError):  # the caller may not be allowed to list weights
-            names = {each.pinned_model: each.model for each in client.list_weights()}
+    names = weight_names(client, (loaded.model for worker in workers for loaded in worker.loaded_models))
 
     def named(worker: Worker) -> Worker:
         loaded = (replace(each, model=names.get(each.model) or each.model) for each in worker.loaded_models)

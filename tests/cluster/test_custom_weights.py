@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +18,7 @@ from PIL import Image, ImageDraw
 from tests.support.client.cli import zoofleet
 from tests.support.client.up import Up
 from tests.support.docs import read
+from tests.support.waiting import block_until
 from tests.support.worker.calls import small_clip
 
 from zoofleet import Classify, ClassifyClip, Client, Detect, EstimateFlow, Precision, Preprocessing, Segment
@@ -126,6 +128,12 @@ def test_a_fine_tuned_classifier_names_its_classes(client, home):
         expected = model(PRESET(Image.open(path))[None]).softmax(1)[0].sort(descending=True).values
         assert found.categories[0] == path.parent.name
         np.testing.assert_allclose(found.scores, expected, atol=1e-4)
+
+
+def test_the_list_of_loaded_models_names_custom_weights(up, client, home):
+    client.load_model(MODEL)
+    listing = partial(zoofleet, "models", "list", "--loaded", address=up.address)
+    block_until(lambda: MODEL in listing().stdout, "the model is not listed by its name")
 
 
 def test_segmentation(client, tmp_path, photo):

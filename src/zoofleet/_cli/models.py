@@ -27,7 +27,7 @@ from zoofleet.errors import InvalidArgumentError, NotFoundError
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
-    from zoofleet import CustomWeights, LoadedModel, Plan
+    from zoofleet import CustomWeights, Plan
     from zoofleet._catalog import ModelName, WeightsInfo
 
 app = typer.Typer(no_args_is_help=True, help="List models, add your own weights, and load or unload models on workers.")

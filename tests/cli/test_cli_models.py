@@ -171,6 +171,7 @@ def files(folder: Path) -> dict[str, bytes]:
     return {f"/models/{p.name}": p.read_bytes() for p in folder.iterdir() if not p.name.startswith(".")}
 
 
+@pytest.mark.slow
 def test_pull_fetches_several_files_into_a_folder_that_serves_as_mirror(
     hub: Hub, data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -189,6 +190,7 @@ def test_pull_fetches_several_files_into_a_folder_that_serves_as_mirror(
     assert len(files(tmp_path / "elsewhere")) == 1
 
 
+@pytest.mark.slow
 def test_pull_goes_into_torch_hubs_cache(hub: Hub, data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
     assert models("pull", "squeezenet1_1", data=data).returncode == 0

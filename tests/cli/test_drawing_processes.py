@@ -50,6 +50,7 @@ def test_the_command_draws_if_children_cannot_start(program, tmp_path, monkeypat
     assert draw(tmp_path / "large", LARGE) == draw(tmp_path / "small", 0)
 
 
+@pytest.mark.slow
 def test_an_image_that_cannot_be_saved_fails_the_command(tmp_path):
     (tmp_path / "annotated" / "item-model.jpg").mkdir(parents=True)
     with pytest.raises(OSError, match=r"item-model\.jpg"):
@@ -57,6 +58,7 @@ def test_an_image_that_cannot_be_saved_fails_the_command(tmp_path):
     assert not children()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crashes", [1, 2])
 def test_a_crash_costs_at_most_one_image(crashes, tmp_path):
     os.mkfifo(pipe := tmp_path / "pipe.jpg")

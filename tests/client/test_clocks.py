@@ -56,6 +56,7 @@ def test_an_overlap_is_no_drift_unless_the_frames_were_compared():
     assert placed([0, 10], 12, has_other_frames=False)[1].gap_seconds == -2
 
 
+@pytest.mark.slow
 def test_uploaded_files_of_a_slow_camera_get_one_warning(tmp_path):
     files = {f"20270301_0800{second:02}.mp4": clip(250) for second in (0, 12, 24, 36)}
     assert starts(segments(tmp_path, files, recording=Recording())) == [(0, 0), (10.5, 0), (24, 0), (36, 0)]
@@ -111,12 +112,14 @@ def created_at(seconds):
     return {f"{number}.mov": clip(250, created=time) for number, time in enumerate(times)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [[0, 0, 10, 10], [0, 2, 10, 12], [0, 10, 0, 10], [0, 0, 0, 10]], ids=str)
 def test_cameras_are_refused_by_their_creation_times(tmp_path, seconds):
     with pytest.raises(InvalidArgumentError, match="different cameras"):
         segments(tmp_path, created_at(seconds), recording=Recording())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seconds", "expected"), [([0, 0, 60, 60], [0, 10, 60, 70]), ([0, 1, 2, 3], [0, 10, 20, 30])], ids=["takes", "tool"]
 )

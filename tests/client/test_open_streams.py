@@ -18,6 +18,7 @@ from zoofleet.errors import DeadlineExceededError, MediaNotFoundError, Unavailab
 MODEL = "resnet50@random"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fail_after", [1, 100, 170])
 def test_items_of_a_batch_that_is_cut_off_are_sent_again(client: Client, server: Server, fail_after: int) -> None:
     server.flaky.batches = True

@@ -84,6 +84,7 @@ def test_sampling_continues_across_files(tmp_path, sampling):
     assert taken(segments(tmp_path, files, recording=Recording(), **sampling)) == taken(whole)
 
 
+@pytest.mark.slow
 def test_names_give_times_gaps_and_overlaps(tmp_path):
     files = {f"20270301_0900{second:02}.mp4": clip(110) for second in (0, 4, 30)}
     files["20270301_090031.mp4"] = video("mp4", "libx264", count=110, size=(64, 64))  # a clip repeats every 32 frames
@@ -96,6 +97,7 @@ def test_names_give_times_gaps_and_overlaps(tmp_path):
     assert [start for start, _ in starts(shifted)] == [100, 104.4, 130, 131]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_named", [False, True])
 @pytest.mark.parametrize(
     ("container", "codec", "options", "cuts"),
@@ -196,6 +198,7 @@ def test_only_the_start_of_a_stream_between_key_frames_is_decoded(monkeypatch):
         assert getattr(index, name).tolist() == getattr(full, name).tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("legacy", "g", "options", "spans", "sent"),
     [

@@ -240,6 +240,7 @@ def test_the_documented_examples_run(servers: Servers, tmp_path: Path) -> None:
     assert names["result"].as_numpy("boxes").shape[::2] == (1, 4)
 
 
+@pytest.mark.slow
 def test_typed_contents_count_as_raw_ones(servers: Servers) -> None:
     expected = infer(servers.scheduler, CLASSIFIER, media_of([servers.pictures[0]]))
     request = service_pb2.ModelInferRequest(model_name="mobilenet_v3_small", model_version="SHAPES_V1")

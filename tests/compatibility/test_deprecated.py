@@ -86,6 +86,7 @@ def test_a_call_of_neither_form_names_the_current_arguments():
         squeezenet.Fire(8, 4)
 
 
+@pytest.mark.slow
 def test_an_ssd_from_parts_and_options_detects_the_same():
     anchors = detection.DefaultBoxGenerator([[2]])
     new = ssd.SSD(Backbone(3, 4, 8, 8), anchors, (32, 32), 3, detections_per_img=5).eval()

@@ -60,6 +60,7 @@ def _crescent_cut() -> float:
     return float(a + b - c)
 
 
+@pytest.mark.slow
 def test_masks_boxes_and_label_maps_agree() -> None:
     for seed in range(20):
         frame = scene(6, seed, count=(3, 6)).frame()

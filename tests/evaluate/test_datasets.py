@@ -42,6 +42,7 @@ def test_folders_are_categories_by_name(tmp_path: Path) -> None:
     assert dataset.annotations is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["quantized_mobilenet_v2@random", "resnet50@random"])
 def test_as_many_folders_as_categories_are_their_indices(tmp_path: Path, model: str) -> None:
     root = files(tmp_path, *(f"n{i:08}/{i}.JPEG" for i in range(1000)))

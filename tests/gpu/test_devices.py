@@ -25,6 +25,7 @@ TASK = Classify("squeezenet1_1@random")
 OLD_DRIVER = "update the NVIDIA driver to version 580 or newer, or install a torch wheel for CUDA 12"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "remedy"),
     [
@@ -76,6 +77,7 @@ def test_plain_doctor_checks_the_cuda_provider(gpu, monkeypatch):
         assert finding.verdict is verdict and ("'.[gpu]'" in finding.remedy) == (verdict is Verdict.RISK)
 
 
+@pytest.mark.slow
 async def test_two_workers_keep_to_their_own_gpus(gpu):
     async with serving("cuda:0") as first, serving("cuda:1") as second:
         one, other = await asyncio.gather(first.outcome(TASK), second.outcome(TASK))

@@ -126,6 +126,7 @@ def test_on_a_gpu_a_gain_on_full_batches_outweighs_a_loss_on_single_items(is_on_
     assert best_of(trials).name == expected
 
 
+@pytest.mark.slow
 async def test_graphs_give_each_item_its_own_result(gpu):
     items = [picture(seed=seed) for seed in range(3)]
     async with serving() as served:
@@ -137,6 +138,7 @@ async def test_graphs_give_each_item_its_own_result(gpu):
     assert {result.precision for result in found} == {"PRECISION_FAST"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rung", ["eager float16", "graphed float16"])
 async def test_a_batch_that_overflows_runs_again_in_float32(gpu, rung):
     async with serving() as served:

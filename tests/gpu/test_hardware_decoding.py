@@ -69,6 +69,7 @@ async def asks_for_hardware(**settings):
     return asks
 
 
+@pytest.mark.slow
 async def test_the_gpu_is_not_tried_again_soon_after_a_failure_or_if_turned_off(monkeypatch):
     monkeypatch.setattr(frames, "_hardware", frames._Hardware())
     assert await asks_for_hardware()

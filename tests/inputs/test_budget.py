@@ -69,6 +69,7 @@ async def test_a_waiting_job_holds_no_memory_for_its_row_group(tmp_path):
         assert found == images
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress], ids=["gz", "bz2", "xz"])
 async def test_a_compressed_tar_of_zeros_is_damaged(tmp_path, compress):
     (tmp_path / "a.tar").write_bytes(compress(tar_of({"a.jpg": JPEG})) + compress(bytes(MIB)) * 1000)

@@ -88,6 +88,7 @@ async def test_a_part_of_nulls_does_not_set_the_type(tmp_path, kind):
     assert read.types == ["int", "string"] and values(read)[-2:] == [[None, None], [7, None]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.jsonl", "a.json"])
 async def test_json_types_hold_every_row(tmp_path, name):
     rows = [{"uri": f"{number}.jpg", "n": number, "tags": [], "any": 1} for number in range(9000)]

@@ -208,6 +208,7 @@ def test_a_timm_model_that_the_zoo_lacks_names_its_export(found, arch, arguments
         found(save_training(arch, **arguments))
 
 
+@pytest.mark.slow
 def test_a_state_dict_of_timms_efficientnet_names_its_export():
     state = {"conv_stem.weight": torch.zeros(32, 3, 3, 3), "classifier.weight": torch.zeros(3, 1280)}
     with pytest.raises(InvalidWeightsError, match=r"no other builder.*save_for_hf"):

@@ -55,6 +55,7 @@ def test_a_training_step_reaches_every_parameter(name: str, side: int) -> None:
         assert parameter.grad.isfinite().all(), key
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -80,6 +81,7 @@ def test_chance_enters_in_training_alone(name: str, options: dict[str, Any]) -> 
     assert torch.equal(*evaluated)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options"),
     [

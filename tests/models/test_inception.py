@@ -72,6 +72,7 @@ def test_evaluation_is_the_same_with_and_without_heads(name: str) -> None:
         assert torch.equal(model(_images(name)), bare(_images(name)))
 
 
+@pytest.mark.slow
 @families
 def test_transform_input_turns_imagenet_scale_into_minus_one_to_one(name: str) -> None:
     model = _small(name, transform_input=True).eval()

@@ -55,6 +55,7 @@ def test_pretrained_weights_recognise_photographs(
     assert category in [categories[label] for label in scores.topk(2).indices]
 
 
+@pytest.mark.slow
 def test_a_cold_worker_equals_eager_torch_across_its_switch_of_engines(classifier, media, tmp_path):
     config = WorkerConfig(threads=1, plan_cache=str(tmp_path), exact_engine="auto")
     runner = runner_of(ModelName.parse("resnet18@random"), copy.deepcopy(classifier), torch.device("cpu"), config)

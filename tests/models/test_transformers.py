@@ -111,6 +111,7 @@ def test_a_batch_gives_what_its_items_give(make: Maker, shape: tuple[int, ...]) 
     assert not torch.allclose(alone[0], alone[1])
 
 
+@pytest.mark.slow
 @each_family
 def test_gradients_reach_every_parameter(make: Maker, shape: tuple[int, ...]) -> None:
     model = make(**{} if make is _vit else {"stochastic_depth_prob": 0.0}).train()

@@ -138,6 +138,7 @@ def test_parts_keep_the_bytes_of_earlier_releases():
     }
 
 
+@pytest.mark.slow
 def test_children_write_the_same_bytes(tmp_path):
     small = write(tmp_path / "small", random_results(3))
     assert write(tmp_path / "large", random_results(3), expected=10**9).read_bytes() == small.read_bytes()

@@ -53,6 +53,7 @@ def test_an_out_folder_with_images_frames_a_video_and_a_torn_line(tmp_path):
         read_output(tmp_path / "absent")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("output_format", FORMATS)
 def test_an_empty_output_has_the_columns(s3, output_format):
     part, uri = encode_part(output_format, 0, 0, [], print), f"s3://bucket/in/empty-{output_format}"

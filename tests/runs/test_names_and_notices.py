@@ -50,6 +50,7 @@ def test_a_rerun_replaces_an_annotated_image_that_has_an_ascii_name():
     assert sorted(row[0] for row in read_output("out")["categories"].to_pylist()) == ["blue", "red"]
 
 
+@pytest.mark.slow
 def test_the_bar_of_a_finished_video_job_is_full():
     save_video(Path("a.mp4"), ["red"] * 20)
     assert re.search(r"Results.* 4/4 ", command(f"submit a.mp4 -m {CLASSIFIER} --frame-step 10 --out a.csv").err)

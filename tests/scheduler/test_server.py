@@ -82,6 +82,7 @@ async def test_it_is_ready_once_redis_answers(cluster: Cluster) -> None:
     cluster.redis.start()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_it_stops_while_redis_is_away(cluster: Cluster) -> None:
     scheduler = await cluster.start(shutdown_grace=0.3)

@@ -479,6 +479,7 @@ def test_published_weights_fit(monkeypatch: pytest.MonkeyPatch, name: str, weigh
         get_model(name, weights=weights)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["fasterrcnn_resnet50_fpn_v2", "maskrcnn_resnet50_fpn_v2", "retinanet_resnet50_fpn_v2"]
 )

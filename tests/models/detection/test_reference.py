@@ -46,6 +46,7 @@ def test_losses_equal_the_reference(built: Built) -> None:
             assert found[case][key] == pytest.approx(value, rel=RTOL.get(key, 1e-3)), f"{case}: {key}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", parts.marked([name for name in reference.smallest_of_each_file() if name in scenes.NAMES], QUICK)
 )

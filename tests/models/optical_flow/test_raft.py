@@ -73,6 +73,7 @@ def test_parts_can_be_replaced() -> None:
         raft_small(num_classes=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("builder", [raft_small, raft_large])
 def test_gradients_reach_every_parameter_in_training(builder: Callable[..., RAFT]) -> None:
     torch.manual_seed(0)
@@ -86,6 +87,7 @@ def test_gradients_reach_every_parameter_in_training(builder: Callable[..., RAFT
         assert part.weight.grad is not None and part.weight.grad.abs().sum() > 0
 
 
+@pytest.mark.slow
 @torch.inference_mode()
 def test_large_gives_a_flow_for_each_update_unlike_with_bilinear_upsampling() -> None:
     torch.manual_seed(0)

@@ -63,6 +63,7 @@ def test_auxiliary_head_follows_the_state_dict_without_it(name: str) -> None:
     assert {key.split(".")[0] for key, *_ in state[len(without) :]} == {"aux_classifier"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUILDERS)
 def test_both_losses_train_what_they_see(name: str) -> None:
     model = _build(name, num_classes=3, aux_loss=True).train()

@@ -56,6 +56,7 @@ def test_unknown_weights_are_refused() -> None:
         lraspp_mobilenet_v3_large(weights_backbone="COCO_WITH_VOC_LABELS_V1")
 
 
+@pytest.mark.slow
 def test_gradients_reach_every_parameter_in_training() -> None:
     model = lraspp_mobilenet_v3_large(weights_backbone=None, num_classes=3).train()
     model(_images(2))["out"].square().sum().backward()

@@ -47,6 +47,7 @@ def test_unknown_weights_are_refused() -> None:
         r3d_18(weights="IMAGENET1K_V1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("builder", "frames"), [(r3d_18, 2), (r2plus1d_18, 2), (mc3_18, 16)])
 @torch.inference_mode()
 def test_all_but_mc3_shrink_time(builder: Callable[..., VideoResNet], frames: int) -> None:
@@ -55,6 +56,7 @@ def test_all_but_mc3_shrink_time(builder: Callable[..., VideoResNet], frames: in
     assert maps.shape == (1, 512, frames, 2, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("builder", [r3d_18, r2plus1d_18, mc3_18])
 def test_gradients_reach_every_parameter_in_training(builder: Callable[..., VideoResNet]) -> None:
     model = builder(num_classes=3).train()

@@ -9,6 +9,7 @@ from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.video import s3d
 
 
+@pytest.mark.slow
 @torch.inference_mode()
 def test_the_smallest_clip_gives_logits_and_smaller_ones_are_refused() -> None:
     model = s3d(num_classes=7).eval()

@@ -215,6 +215,7 @@ with interrupted_by_signals(), closing(ResultWriter(Path(sys.argv[1]), None, mer
 """
 
 
+@pytest.mark.slow
 def test_sigterm_merges_before_it_ends_the_process(tmp_path):
     store(tmp_path, [record("1.jpg"), record("2.jpg")])
     new = record("1.jpg", version="2")

@@ -182,6 +182,7 @@ async def test_models_are_moved_on_the_right_worker(cluster: Cluster) -> None:
     assert type(await failure(unload)) is errors.NotFoundError
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_dead_worker_leaves_the_view_while_others_beat(cluster: Cluster) -> None:
     scheduler = await cluster.start()

@@ -129,6 +129,7 @@ async def test_a_listed_worker_takes_requests_although_the_routing_table_lags(cl
     assert status == 200, record
 
 
+@pytest.mark.slow
 async def test_every_kind_of_body_gives_the_same_bytes_to_the_worker(cluster):
     api = await start(cluster)
     assert (await api.refusal(b"x")).startswith("503 ")

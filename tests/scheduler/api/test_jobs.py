@@ -169,6 +169,7 @@ async def test_quotas_tell_when_to_try_again(cluster: Cluster) -> None:
     await client.create([b"x"])
 
 
+@pytest.mark.slow
 async def test_a_cancelled_job_keeps_what_it_has(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a", "--parallel", "1", "--max-inflight", "16")
@@ -231,6 +232,7 @@ async def test_a_deleted_job_is_gone(cluster: Cluster) -> None:
     assert await watch.code() in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OK)  # OK: it saw the end before
 
 
+@pytest.mark.slow
 async def test_a_reader_goes_on_where_it_was(cluster: Cluster) -> None:
     await cluster.start()
     client = cluster.client
@@ -340,6 +342,7 @@ async def test_an_upload_in_parts_is_the_same_job(cluster: Cluster) -> None:
     assert again.name == name
 
 
+@pytest.mark.slow
 async def test_refusals_of_a_worker_become_results_or_wait(cluster: Cluster) -> None:
     await cluster.start()
     refusing = await cluster.start_worker("a", "--refuse", "NotFoundError")

@@ -256,6 +256,7 @@ def test_results_without_an_index_are_matched_by_model_and_digest():
     assert [TaskIndexes(tasks).of(each) for each in (*results, vision_pb2.Result(model="c"))] == [0, 1, 2, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_blobs", [False, True])
 async def test_videos_are_stored_in_chunks_resumed_and_deleted(cluster, tmp_path, has_blobs):
     await cluster.start(max_item_bytes=1000, blob_uri=str(tmp_path / "blobs") if has_blobs else None)

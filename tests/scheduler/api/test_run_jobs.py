@@ -75,6 +75,7 @@ async def test_a_job_outlives_its_call_and_its_client(cluster: Cluster) -> None:
     assert len(await cluster.client.results(name)) == 1
 
 
+@pytest.mark.slow
 async def test_a_client_gets_results_once_and_keeps_no_call_open(cluster: Cluster) -> None:
     scheduler = await cluster.start(shutdown_grace=120.0)
     await cluster.start_worker("w")

@@ -34,6 +34,7 @@ class _Writing(jobs_pb2_grpc.JobsServicer):
                 await context.write(jobs_pb2.ReadResultsResponse(cursor="x" * 500_000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("servicer", [_Yielding, _Writing])
 async def test_a_write_to_a_caller_who_has_gone_is_no_fault(
     servicer: type[jobs_pb2_grpc.JobsServicer], caplog: pytest.LogCaptureFixture

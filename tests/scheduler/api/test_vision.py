@@ -340,6 +340,7 @@ async def test_calls_through_two_schedulers_use_both_workers(cluster: Cluster) -
     await until(is_spread)
 
 
+@pytest.mark.slow
 async def test_one_stream_is_spread_over_workers_under_its_own_ids(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a", "--loaded", MODEL)

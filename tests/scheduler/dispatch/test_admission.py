@@ -64,6 +64,7 @@ async def test_the_bytes_in_flight_grow_with_the_decoders_unless_they_are_set(
     assert await settled_count(cluster, count) == count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("milliseconds", [25, 0], ids=["measured", "unmeasured"])
 async def test_hanging_urls_stall_no_other_job_and_are_bounded(cluster, monkeypatch, milliseconds):
     monkeypatch.setattr(admission, "_OVERDUE_SECONDS", 0.1)

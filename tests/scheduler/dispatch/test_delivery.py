@@ -66,6 +66,7 @@ async def test_large_items_and_results_travel_in_parts(cluster: Cluster) -> None
         assert len(result.classification.categories[0]) == 3 * 1024 * 1024
 
 
+@pytest.mark.slow
 async def test_a_killed_worker_loses_nothing(cluster: Cluster) -> None:
     await cluster.start()
     worker = await cluster.start_worker("a")
@@ -277,6 +278,7 @@ async def test_a_frozen_redis_only_delays(cluster: Cluster) -> None:
     assert len(cluster.executions()) == 100  # nobody was to blame, nothing ran again
 
 
+@pytest.mark.slow
 async def test_a_killed_redis_comes_back_with_everything(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a")

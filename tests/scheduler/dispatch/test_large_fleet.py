@@ -35,6 +35,7 @@ async def workers_of_job(client, count):
     return {result.classification.categories[0].removeprefix("workers/") for result in results.values()}
 
 
+@pytest.mark.slow
 async def test_an_empty_queue_is_asked_once_per_sweep_and_a_job_reaches_all_workers(cluster, monkeypatch):
     scheduler = await cluster.start()
     await start_idle(cluster, scheduler, "abcde", "--max-inflight", "2")

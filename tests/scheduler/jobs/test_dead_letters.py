@@ -225,6 +225,7 @@ class Dying(Store):
         return await self._step(super().run_with_keys(name, more_keys, *arguments))
 
 
+@pytest.mark.slow
 async def test_a_scheduler_that_dies_at_any_step_neither_loses_nor_doubles(
     queue: Queue, store: Store, letters: DeadLetters, redis_server: Any
 ) -> None:

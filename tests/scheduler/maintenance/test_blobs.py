@@ -77,6 +77,7 @@ async def test_older_results_leave_redis_and_are_read_as_one_log(cluster: Cluste
     assert await stored_bytes(cluster.store) == 0
 
 
+@pytest.mark.slow
 async def test_large_items_lie_in_the_blob_store_until_they_are_done(cluster: Cluster, tmp_path: Path) -> None:
     blobs = tmp_path / "blobs"
     await cluster.start(blob_uri=str(blobs))
@@ -396,6 +397,7 @@ async def test_a_replica_follows_redis_to_another_folder(cluster: Cluster, tmp_p
         assert results["item-0"].classification.labels == [label(b"%d " % index + bytes(70_000))]
 
 
+@pytest.mark.slow
 async def test_calls_that_open_a_new_store_together_use_one_folder(cluster, tmp_path):
     async def use(blobs, delay):
         await asyncio.sleep(delay)

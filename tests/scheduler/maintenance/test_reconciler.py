@@ -90,6 +90,7 @@ async def test_a_lease_without_its_index_is_taken_back(store: Store, queue: Queu
     assert len(await finish(queue, job_id)) == 4
 
 
+@pytest.mark.slow
 async def test_a_job_keeps_its_deadline_and_its_postponed_items(store: Store, queue: Queue) -> None:
     job_id = await put(queue, 4, max_item_retries=1)
     lease = await claim(queue)

@@ -70,6 +70,7 @@ async def test_the_estimate_and_the_items_come_from_one_listing(cluster, site):
     assert sum("continuation-token" in head or "start-after" in head for head in heads) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("manifest", ["in/", "in/*.tar"])
 @pytest.mark.parametrize("has_output", [False, True])
 async def test_a_prefix_of_shards_is_listed_once(cluster, site, tmp_path, manifest, has_output):

@@ -131,6 +131,7 @@ def test_tables(shelf: Shelf, delimiter: str) -> None:
     assert shelf.read("m.csv", text) == {"1": ["a%3B%2C%7Cb"], "b c": ["b", "c"], "d": ["d"]}
 
 
+@pytest.mark.slow
 def test_parquet_is_read_by_row_groups(shelf: Shelf) -> None:
     count = 20_000
     table = pa.table(

@@ -147,6 +147,7 @@ async def test_tenants_see_their_own_cameras_without_secrets(cluster, http, toke
         await read(http, f"{url}{counts}&{wrong}", 400, headers=bearer("acme"))
 
 
+@pytest.mark.slow
 async def test_tenants_see_their_own_event_pictures(cluster, http, tokens_file):
     config = replace(cluster.config, lease=600.0)
     _, recorder = await add(StreamStore(cluster.store, config), config, "lobby", pictures={})

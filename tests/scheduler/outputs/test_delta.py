@@ -257,6 +257,7 @@ async def test_a_table_reaches_no_file_outside_its_tenants_prefix(cluster, start
     assert "sidecar" in str(await refused(own))
 
 
+@pytest.mark.slow
 async def test_a_file_that_grows_too_large_replaces_its_row(cluster, tmp_path):
     await cluster.start(output_prefixes=(tmp_path.as_uri(),), max_item_bytes=2000)
     await cluster.start_worker("a")

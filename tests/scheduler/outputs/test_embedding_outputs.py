@@ -162,6 +162,7 @@ def test_label_maps_and_flows_are_dropped_only_for_videos(small, task):
     assert limits_of([message], small)[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "is_readable"), [(20, True), (150, False)])
 async def test_flows_of_a_video_leave_redis_at_half_of_the_quota(store, queue, small, tmp_path, count, is_readable):
     task, _, _ = resolve(EstimateFlow("raft_small@random").to_proto())

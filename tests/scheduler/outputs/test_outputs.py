@@ -162,6 +162,7 @@ async def test_the_command_line_names_an_output(cluster: Cluster, tmp_path: Path
     assert code == 1 and "error: " in printed and "Traceback" not in printed
 
 
+@pytest.mark.slow
 async def test_parts_come_while_the_job_runs(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(output_prefixes=(tmp_path.as_uri(),), output_part_bytes=1000)
     await cluster.start_worker("a", "--parallel", "1")

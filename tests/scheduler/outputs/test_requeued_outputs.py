@@ -19,6 +19,7 @@ from zoofleet.scheduler.queue.records import Cause, ReadyResult
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("output_format", OutputFormat)
 async def test_the_result_replaces_the_error(store, config, tmp_path, output_format):
     queue, folder = Queue(store, config), tmp_path / "out"

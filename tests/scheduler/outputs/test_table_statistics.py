@@ -113,6 +113,7 @@ def test_statistics_survive_checkpoints(table, tmp_path):
     assert (data_files(tmp_path), DeltaTable(tmp_path).version()) == (75, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_struct", ["true", "false"])
 def test_checkpoints_without_statistics_cause_no_rewriting(table, tmp_path, as_struct):
     append(table, range(24))

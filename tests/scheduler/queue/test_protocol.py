@@ -84,6 +84,7 @@ def test_a_broken_script_is_found(redis_server: RedisServer, script: str, right:
         play(redis_server, 3000, {script: (right, wrong)}, derandomize=True, phases=[Phase.generate])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "right", "wrong", "problem"),
     [

@@ -66,6 +66,7 @@ async def test_a_job_is_passed_over_a_bounded_number_of_times_by_each_worker(que
     assert job in seen[:9]
 
 
+@pytest.mark.slow
 async def test_what_nobody_can_run_hides_nothing(store: Store) -> None:
     queue = Queue(store, SchedulerConfig())
     for _ in range(300):

@@ -6,6 +6,7 @@ import asyncio
 import uuid
 from collections import Counter
 
+import pytest
 from tests.support.scheduler.cluster import Cluster
 from tests.support.scheduler.fake_worker import label
 from tests.support.scheduler.queue_steps import (
@@ -148,6 +149,7 @@ async def test_pauses_double_and_faults_of_one_moment_are_one(store: Store, cloc
     assert [await slow.note_fault("v") for _ in range(9)] == [0.0] * 9
 
 
+@pytest.mark.slow
 async def test_a_broken_worker_takes_no_items_with_it(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("well", "--parallel", "1")

@@ -68,6 +68,7 @@ def regions(found):
     return [region for period in found.periods for region in period.regions]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("zone", "day", "hours"),
     [

@@ -138,6 +138,7 @@ async def test_a_write_to_a_scheduler_that_is_gone_is_a_transient_error():
         await FileSender(Outbox(SimpleNamespace(write=write)), lambda _: "name").send(vision_pb2.Result(), [b"file"])
 
 
+@pytest.mark.slow
 async def test_a_write_that_fails_after_its_segment_is_cancelled_logs_nothing(caplog):
     started, closed = asyncio.Event(), asyncio.Event()
 

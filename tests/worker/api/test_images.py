@@ -115,6 +115,7 @@ async def test_the_label_map_of_a_large_image_has_its_size():
     assert expected.any() and (found["0"].label_map == expected).mean() > 0.999
 
 
+@pytest.mark.slow
 async def test_only_a_few_large_files_are_in_memory_while_small_ones_pass(monkeypatch):
     monkeypatch.setattr(downloads, "LARGE_FILE_BYTES", 10_000)
     started, proceed, run_item = [], asyncio.Event(), VisionTask.run

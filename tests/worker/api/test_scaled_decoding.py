@@ -88,6 +88,7 @@ async def test_only_scaled_images_say_fast_and_keep_their_coordinates(address, k
         assert (found.label_map == expected.label_map).mean() > 0.99
 
 
+@pytest.mark.slow
 async def test_an_embedding_needs_twice_the_input_size(address):
     Image.open(SCENE).resize((800, 600)).save(buffer := io.BytesIO(), "JPEG")
     for embed, image, precision in (
@@ -99,6 +100,7 @@ async def test_an_embedding_needs_twice_the_input_size(address):
         assert (await run(address, TaskKind.CLASSIFY, task, [item(image)]))["0"].precision == precision
 
 
+@pytest.mark.slow
 async def test_frames_are_scaled_only_if_every_task_is_fast(address, monkeypatch):
     # The detector's own shrinking would mark the result as FAST too.
     monkeypatch.setattr("zoofleet.worker.runtime.runners.task_runners._is_worth_shrinking", lambda *_: False)
@@ -148,6 +150,7 @@ def test_the_needed_side_follows_the_models_own_sizes():
     assert min_side("retinanet_resnet50_fpn", module, transforms.ObjectDetection()) == 1200
 
 
+@pytest.mark.slow
 def test_a_detectors_input_from_a_large_image_equals_the_reference_within_rounding():
     transform = GeneralizedRCNNTransform(320, 320, (0.4,) * 3, (0.2,) * 3, fixed_size=(320, 320))
     image = torch.rand(3, 1400, 1500)

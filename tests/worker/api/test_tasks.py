@@ -96,6 +96,7 @@ def test_label_maps_of_any_size_equal_those_of_upsampled_logits(size: tuple[int,
     assert (upsampled_argmax(logits, size) == expected).float().mean() > 0.9999
 
 
+@pytest.mark.slow
 async def test_detect_boxes(worker: Worker, media: Path) -> None:
     task = vision_pb2.Task(model="ssdlite320_mobilenet_v3_large@random")
     task.detect.score_threshold = 0.0

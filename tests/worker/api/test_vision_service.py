@@ -131,6 +131,7 @@ async def test_bad_clips_and_pairs_are_their_own_errors(worker: Worker, clip: by
     assert isinstance(results["1"].error, ItemTooLargeError)
 
 
+@pytest.mark.slow
 async def test_items_and_results_travel_in_parts(worker: Worker) -> None:
     size = (600, 440)  # 8 bytes a pixel make a result of 2.11 MB
     task = vision_pb2.Task()
@@ -231,6 +232,7 @@ async def test_streams_over_the_limit_are_refused(media: Path) -> None:
     await worker.stop()
 
 
+@pytest.mark.slow
 async def test_items_of_several_streams_share_batches(worker: Worker, media: Path, batches: list[int]) -> None:
     rocket = (media / "rocket.jpg").read_bytes()
     streams = [run(worker.address, TaskKind.CLASSIFY, MOBILENET, [item(rocket)] * 8) for _ in range(4)]
@@ -329,6 +331,7 @@ async def test_uris_within_the_prefixes_are_read(media: Path) -> None:
     assert "no such file" in str(results["2"].error)
 
 
+@pytest.mark.slow
 async def test_servers_that_do_not_answer_hold_nobody_else(media: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent, contextlib.ExitStack() as connections:
         prefix = f"http://127.0.0.1:{silent.getsockname()[1]}"

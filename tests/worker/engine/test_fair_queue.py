@@ -120,6 +120,7 @@ def test_bulk_has_a_quarter_of_the_turns_of_batches_too_small_to_share(most: int
     assert load.used[QUICK, True] / 400 == pytest.approx(0.25, abs=0.01)
 
 
+@pytest.mark.slow
 def test_bulk_has_a_quarter_of_the_time_across_models() -> None:
     load = Load()
     load.add(load.runner(QUICK, 0.02), count=4)

@@ -113,6 +113,7 @@ def test_a_trained_detector_in_onnx_runtime_may_serve_exact(tmp_path):
     assert trial.plan_name == "onnx float32" and len(trial.packages) == 2
 
 
+@pytest.mark.slow
 def test_engines_that_fail_or_stray_are_named_and_not_used(tmp_path, monkeypatch):
     def broken(*_):
         raise RuntimeError("unsupported operator")

@@ -40,7 +40,7 @@ def assert_close(given, wanted, message=""):
     np.testing.assert_allclose(given, wanted, rtol=1e-4, atol=1e-4 * max(np.abs(wanted).max(), 1), err_msg=message)
 
 
-@pytest.mark.parametrize("first_seed", range(0, 200, 50))
+@pytest.mark.parametrize("first_seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (50, 100, 150))])
 def test_random_graphs_equal_onnx_runtime(first_seed):
     compared = 0
     for seed in range(first_seed, first_seed + 50):

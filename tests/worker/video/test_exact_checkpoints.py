@@ -53,6 +53,7 @@ def stored(message):
     return message.SerializeToString(deterministic=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_resuming_after_every_frame_changes_nothing(seed):
     options = COUNTING if seed else vision_pb2.VideoTaskOptions(track=True)

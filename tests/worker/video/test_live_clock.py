@@ -115,6 +115,7 @@ def check_full_rate(seen, since):
     assert len(times) - 1 == pytest.approx(WANTED * (times[-1] - since), abs=2.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("encoding", "fault", "hole"),
     [

@@ -64,6 +64,7 @@ def test_noise_is_no_motion_and_does_not_hide_it(noise):
     assert scenes(image + random.normal(0, noise, image.shape) for image in images) == [1] * 30 + [2]
 
 
+@pytest.mark.slow
 def test_slow_movements_and_changes_of_light_add_up():
     def creeping(x):
         return (1 - x % 1) * with_box(wall(), int(x), 100) + x % 1 * with_box(wall(), int(x) + 1, 100)

@@ -53,6 +53,7 @@ async def test_frames_stay_intact_for_as_long_as_they_are_kept(kept_every: int) 
         np.testing.assert_array_equal(np.asarray(image), expected[index])
 
 
+@pytest.mark.slow
 async def test_only_a_client_that_asks_gets_batches_and_they_have_the_same_results(worker: Worker) -> None:
     data, header = video("matroska", "libx264", options=OPTIONS, count=40), vision_pb2.VideoHeader(tasks=[TASK])
     single = [response.frame for response in (await analyze(worker.address, header, data))[1:-1]]
@@ -67,6 +68,7 @@ async def test_only_a_client_that_asks_gets_batches_and_they_have_the_same_resul
         assert scores[0] and scores[0] == pytest.approx(scores[1], abs=1e-4)
 
 
+@pytest.mark.slow
 async def test_videos_finish_with_fewer_slots_than_a_run_has_frames() -> None:
     worker = Worker(WorkerConfig(schedulers=(), device="cpu", threads=1, max_inflight_items=2))
     await worker.start()

@@ -38,6 +38,7 @@ async def test_an_object_keeps_its_state_through_errors(pool):
                 pass
 
 
+@pytest.mark.slow
 async def test_processes_start_with_demand_up_to_a_limit_and_end_when_idle(pool):
     async with pool.host(PID) as first, pool.host(PID) as second, pool.host(PID) as third:
         pids = {await each.call(operator.call) for each in (first, second, third)}

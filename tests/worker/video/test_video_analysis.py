@@ -98,6 +98,7 @@ async def test_videos_whose_tags_are_no_utf8_are_analysed(worker: Worker, contai
     assert not responses[-1].summary.HasField("error")
 
 
+@pytest.mark.slow
 async def test_large_frame_results_travel_in_parts(worker: Worker, media: Path) -> None:
     clip = small_clip(media / "bigbuckbunny.mp4", 2, size=(608, 448))
     task = vision_pb2.Task()

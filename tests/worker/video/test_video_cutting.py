@@ -88,6 +88,7 @@ async def drain(call: Any) -> None:
             pass
 
 
+@pytest.mark.slow
 async def test_a_video_is_left_where_its_reader_has_gone(tmp_path: Path) -> None:
     path = tmp_path / "a.mkv"
     path.write_bytes(KINDS["mkv, variable rate"]())

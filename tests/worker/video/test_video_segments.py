@@ -183,6 +183,7 @@ def test_all_frames_around_a_hole_are_there_and_the_damage_is_told() -> None:
     assert f"{runs[-1].end} could be decoded" in index.damage and runs[-1].end > 13
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "task",
     [
@@ -245,6 +246,7 @@ def test_only_unfinished_videos_keep_a_tracker():
     assert trackers() - before == 1
 
 
+@pytest.mark.slow
 async def test_what_is_wrong_with_a_segment_is_its_result(worker: Worker, tmp_path: Path) -> None:
     (message,) = video_tasks([Classify("mobilenet_v3_large@random")])
     names = {"text.mp4": b"Dear worker, this is no video.", "cut.mkv": truncated()}

@@ -206,6 +206,7 @@ def test_a_visit_ends_while_frames_are_reused():
 CROWD = [person(400, 0, 3), person(420, 6, 8), person(100, 0, 4, 90), person(730, 7, 9, 90), person(700, 2, 2.4, y=800)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_live", [False, True])
 def test_resuming_after_every_frame_changes_nothing(is_live):
     task, start, results = TrackedTask(0.5, options()), 0, []

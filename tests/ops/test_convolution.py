@@ -130,7 +130,7 @@ def test_sanitizers_find_nothing(tmp_path):
     graphs = str(emulated.ROOT / "tests/worker/runtime/test_onnx_kernels.py")
     sources = "convolution.cpp depthwise.cpp matrix_product.cpp winograd.cpp"
     selected = __file__, graphs, "-k", "equals_torch or random_graphs"
-    emulated.assert_pass_sanitized(tmp_path, sources, 40, *selected)
+    emulated.assert_pass_sanitized(tmp_path, sources, 49, *selected)
 
 
 @pytest.mark.parametrize(("channels", "stride", "groups"), [(31, 2, 1), (32, 2, 1), (3, 1, 1), (8, 2, 8)])

@@ -58,7 +58,7 @@ def _commit() -> str:
     git = ("git", "-C", str(Path(__file__).parent))
     try:
         commit = subprocess.check_output([*git, "rev-parse", "--short=10", "HEAD"], text=True).strip()
-        status = ("status", "--porcelain", "--untracked-files=no", "--", ":/", ":/!docs")
+        status = ("status", "--porcelain", "--untracked-files=no", "--", ":/", ":/!docs", ":/!README.md")
         changed = subprocess.check_output([*git, *status], text=True)
     except (OSError, subprocess.CalledProcessError):
         return "unknown"

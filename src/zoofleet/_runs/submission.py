@@ -29,10 +29,10 @@ from zoofleet._wire.locations import is_uri
 from zoofleet._wire.sources import folder_uri
 from zoofleet.errors import NotFoundError
 
-_UPLOAD_BYTES: Final = 8 << 20
+_UPLOAD_BYTES: Final = 4 << 20
 """Total bytes of items above which the cluster reads the files in place, if it can, instead of getting an upload.
 
-A larger upload can take longer than the inference.
+An upload costs the scheduler a few milliseconds per photo, so a large one can take longer than the inference.
 """
 
 _DETACHED_UPLOAD_BYTES: Final = 1 << 30

@@ -18,6 +18,7 @@ __all__ = [
     "bytes_field",
     "field_header",
     "find_field",
+    "iter_fields",
     "map_field",
     "number_field",
     "passing_bytes",
@@ -70,17 +71,21 @@ def map_field(number: int, entries: Mapping[str, bytes]) -> Iterator[bytes]:
 
 
 def views_of(data: memoryview) -> dict[int, Any]:
-    """Return a message's fields by number: ints for varints, and memoryviews for length-delimited fields.
+    """Return the last value of each of a message's fields by number. See `iter_fields`."""
+    return dict(iter_fields(data))
+
+
+def iter_fields(data: memoryview) -> Iterator[tuple[int, Any]]:
+    """Yield the number and value of a message's fields: ints for varints, and memoryviews for length-delimited fields.
 
     The message must have no fields of other wire types.
     """
-    fields, position = {}, 0
+    position = 0
     while position < len(data):
         tag, position = _read_varint(data, position)
         value, position = _read_varint(data, position)
-        fields[tag >> 3] = data[position : position + value] if tag & 7 else value
+        yield tag >> 3, data[position : position + value] if tag & 7 else value
         position += value if tag & 7 else 0
-    return fields
 
 
 def number_field(number: int, value: int) -> bytes:

@@ -215,7 +215,8 @@ class ModelProcess:
         config: the worker's settings.
         trial: the shape of the trial batch.
         anchors: the detector output that `run` can filter by score on a GPU, if there is one.
-        tries_kernels: whether to run the convolutions on Zoofleet's kernels on a CPU, if that is faster.
+        tries_kernels: whether to run the convolutions on Zoofleet's kernels on a CPU, if that is faster, and to skip a
+            transformer's unread tokens.
         is_fast: whether to compute in TF32 on a GPU, and in OpenVINO's bfloat16 on a CPU.
 
     Attributes:

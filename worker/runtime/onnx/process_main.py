@@ -23,6 +23,7 @@ import numpy as np
 import psutil
 
 from zoofleet.worker.runtime.onnx.cuda_libraries import CANNOT_LOAD, missing_libraries
+from zoofleet.worker.runtime.onnx.first_token import keep_first_token
 from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
 from zoofleet.worker.runtime.onnx.sessions import (
     CUDA,
@@ -68,6 +69,9 @@ def _open(settings: dict[str, Any], report: dict[str, Any]) -> Session:
 
         del graph
         return KernelSession(read_graph, threads, settings["kernels"])
+    if settings["gpu"] is None and settings["kernels"]:
+        with contextlib.suppress(Exception):  # ONNX Runtime decides below whether the graph itself is valid
+            return CpuSession(keep_first_token(graph), threads)
     if settings["gpu"] is None:
         return (OpenVinoSession if settings["is_fast"] else CpuSession)(graph, threads)
     if not report["has_cuda"]:

@@ -1,4 +1,4 @@
-"""Skips the work of a vision transformer whose results it would discard. It imports no torch.
+"""Runs a vision transformer's last layers only on the token that it reads. It imports no torch.
 
 Classifiers and encoders such as ViT and DINOv2 read only the first token of their last block. The layers after that
 block's attention treat each token separately, so they need not run on the others.
@@ -24,7 +24,7 @@ _REQUIRED_NODES: Final = (b"\x22\x06Gather", b"\x22\x06MatMul", b"\x22\x07Softma
 _ELEMENTWISE: Final = frozenset(("Add", "Sub", "Mul", "Div", "Pow", "Sqrt", "Erf", "Gelu", "Tanh", "Sigmoid", "Relu"))
 
 _MAX_SHAPE_VALUES: Final = 8
-"""Shape inference gets only the shapes of constants with more values than this, so that it does not copy weights."""
+"""Maximum values in a constant that is copied for shape inference. For larger ones, it needs only the shape."""
 
 _PREFIX: Final = "zoofleet_first_token"
 
@@ -47,7 +47,7 @@ def keep_first_token(file: bytes) -> bytes:
     for place, node in reversed(list(enumerate(graph.node))):
         for index, name in enumerate(node.input if narrowed.issuperset(node.output) else ()):
             if ranks.get(name) == 3 and name not in narrowed:
-                # This also suits an input that is broadcast along the tokens.
+                # Index 0 is also correct for an input (N, 1, C) that is broadcast along the tokens.
                 node.input[index] = first = f"{_PREFIX}_{place}_{index}"
                 graph.node.insert(place, make_node("Gather", [name, _PREFIX], [first], axis=1))
     zero = onnx.helper.make_tensor(_PREFIX, onnx.TensorProto.INT64, [1], [0])

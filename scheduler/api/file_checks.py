@@ -190,6 +190,9 @@ class _Check:
             (caller,) = await self._inspect([self._worker_id])
             if caller.view.error and not (caller.has_access and isinstance(caller.view.error, UnavailableError)):
                 return await self._exclude(caller, able[0])
+            if self._found.error and not caller.view.error:
+                # The host works again. Its old error must not count toward an outage, so the item is only retried.
+                return files_pb2.CheckFileResponse()
         elif self._request.outage and not any(each.has_access for each in answers):
             return await self._wait_for_host()
         return _reply(self._error)

@@ -117,6 +117,19 @@ def test_items_fail_together_once_their_server_has_been_down_for_the_limit(clust
     )
 
 
+def test_errors_that_arrive_after_their_server_has_recovered_are_no_outage(cluster, web, tmp_path):
+    cluster.start_schedulers(1, "--load-timeout", "3")
+    for name in "ab":
+        cluster.start_worker(name)
+    with Client(cluster.addresses[0]) as client:
+        block_until(lambda: len(list(client.list_workers())) == 2, "two workers")
+        web.good_count, web.latency = 0, 6.0
+        job = submit(client, tmp_path, urls := good(web)[:24])
+        block_until(lambda: web.refused >= len(urls), "a request for each item")
+        web.good_count, web.latency = float("inf"), 0.0
+        assert labels_of(client, job) == {url: number for number, url in enumerate(urls, 1)}
+
+
 def test_a_new_worker_waits_for_a_server_that_another_worker_has_read(cluster, web, tmp_path):
     cluster.start_schedulers(1, "--max-item-retries", "1")
     cluster.start_worker("a")

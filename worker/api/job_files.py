@@ -167,7 +167,7 @@ class JobFiles:
         # Test access before the file. In the other order, credentials restored between the two reads would make a
         # readable file look forbidden.
         if last := self._history.last_read:
-            response.access = response.ACCESS_LOST if inspect(self.storage, last).error else response.ACCESS_WORKS
+            response.access = response.ACCESS_WORKS if self._hosts.is_readable(last) else response.ACCESS_LOST
         view = inspect(self.storage, request.uri, request.version, needs_checksum=request.needs_checksum)
         response.view.CopyFrom(view.to_proto())
         return response

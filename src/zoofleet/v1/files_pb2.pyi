@@ -137,7 +137,8 @@ class CheckFileResponse(message.Message):
     @builtins.property
     def error(self) -> status_pb2.Status:
         """The error to report for the item, which may be transient. Unset if the caller's copy of the file has the expected
-        content after all, so that the item can run.
+        content after all, so that the item can run. Also unset if the caller can now read a remote file whose read had
+        failed. That error then concerns only the item, and does not count toward an outage of the host.
         """
 
     def __init__(
@@ -396,7 +397,9 @@ class InspectFileResponse(message.Message):
     ACCESS_FIELD_NUMBER: builtins.int
     WAS_AT_FAULT_FIELD_NUMBER: builtins.int
     access: InspectFileResponse.Access.ValueType
-    """The worker's access to the job's files, tested just before it tried the requested file."""
+    """The worker's access to the job's files, tested just before it tried the requested file. `ACCESS_LOST` is cached
+    for a second.
+    """
     was_at_fault: builtins.bool
     """Whether an earlier `CheckFile` for this job returned `is_at_fault` to this worker."""
     @builtins.property

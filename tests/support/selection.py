@@ -25,7 +25,8 @@ TOUCHES = {
     "_local _launcher.py": "local system docs",
     "_gpu_check tests/support/stand_in": "gpu",
     "benchmarks/harness/slow_server.py tests/support/s3.py tests/support/clouds.py": (
-        "storage bench scheduler/manifests scheduler/queue scheduler/outputs outputs cluster local runs docs system"
+        "storage bench scheduler/manifests scheduler/queue scheduler/outputs outputs cluster local runs docs system "
+        "worker/api"
     ),
     "benchmarks": "bench",
     "README.md": "docs",

@@ -209,8 +209,10 @@ async def test_two_batches_are_in_flight(tmp_path, faults, task):
         runner = (await served.models.load(name)).runner
         forward, both, queued = runner.forward, threading.Barrier(2), threading.Event()
         runner.forward = lambda *given: (both.wait(120), forward(*given))[1]
-        served.batcher.between_batches(name, lambda: queued.wait(120))
-        await until(lambda: served.batcher.running)
+        # `batcher.running` may still report the model's warm-up, so wait until this call has blocked the device.
+        blocked = threading.Event()
+        served.batcher.between_batches(name, lambda: (blocked.set(), queued.wait(120)))
+        await until(blocked.is_set)
         results = asyncio.create_task(served.results(task(str(name)), [image] * 2))
         await until(lambda: served.batcher._queue._count == 2)
         queued.set()

@@ -38,8 +38,12 @@ async def serving(client: Client) -> bool:
         return False
 
 
-def test_it_loads_nothing_heavy() -> None:
-    code = "import zoofleet.scheduler, sys; print({'torch', 'av', 'numpy', 'PIL'} & set(sys.modules))"
+@pytest.mark.parametrize(
+    ("module", "heavy"),
+    [("scheduler", {"torch", "av", "numpy", "PIL"}), ("scheduler.server", {"torch", "av", "pyarrow"})],
+)
+def test_it_loads_nothing_heavy(module: str, heavy: set[str]) -> None:
+    code = f"import zoofleet.{module}, sys; print({heavy} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"
 
@@ -51,7 +55,8 @@ async def test_an_idle_scheduler_is_small_and_ends_on_sigterm(cluster: Cluster) 
     await until(lambda: serving(client))
     name = await client.create([b"x"])
     await client.models.ListModels(models_pb2.ListModelsRequest())
-    assert psutil.Process(process.pid).memory_info().rss < 100 * 1024 * 1024
+    # It needs about 100 MiB, including NumPy and Pillow for outputs and event pictures.
+    assert psutil.Process(process.pid).memory_info().rss < 128 * 1024 * 1024
     # Streams that wait for changes do not hold it up.
     watch = client.jobs.WatchJob(jobs_pb2.WatchJobRequest(name=name))
     await watch.read()

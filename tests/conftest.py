@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import logging
 import os
 import signal
 from collections.abc import Iterator
@@ -44,6 +45,13 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ.pop("GLIBC_TUNABLES", None)  # see scripts/test
         gc.disable()  # until the tests are collected
     forked.install()
+    logging.getLogger("asyncio").addFilter(lambda record: not _is_late_grpc_event(record))
+
+
+def _is_late_grpc_event(record: logging.LogRecord) -> bool:
+    """Return whether gRPC logs an event for an earlier test's closed event loop, which the current test would catch."""
+    error = record.exc_info[1] if record.exc_info else None
+    return "PollerCompletionQueue" in str(record.msg) and str(error) == "Event loop is closed"
 
 
 def pytest_collection_finish() -> None:

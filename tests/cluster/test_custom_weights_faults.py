@@ -16,7 +16,7 @@ from zoofleet.errors import UnimplementedError, UnknownWeightsError
 from zoofleet.models import get_model
 from zoofleet.scheduler.store import keys
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 BUILDER = "shufflenet_v2_x0_5"
 MODEL = f"{BUILDER}@parts"

@@ -30,7 +30,7 @@ from tests.support.tools import tool
 from zoofleet import Classify, Client
 from zoofleet._local.redis_server import RedisServer
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 MODELS = {"maskrcnn_resnet50_fpn": "ssdlite320_mobilenet_v3_large@SHAPES_V1", "resnet50": "squeezenet1_1@random"}

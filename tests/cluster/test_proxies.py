@@ -27,7 +27,7 @@ from zoofleet import Client
 from zoofleet._local.conda_forge import program
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 MODEL = "squeezenet1_1@random"
 PHOTOS = [f"photos/{number:02}.png" for number in range(17)]

@@ -95,7 +95,6 @@ def summary(job, rows, results):
     return facts, rows, results
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ZOOFLEET_RANGE_SEEDS", "1"))))
 def test_both_modes_give_the_same_rows(cluster, redis_server, tmp_path, seed):
     found = {}

@@ -35,7 +35,6 @@ def doctor(setup, folder, *options):
     return run, report.read_text()
 
 
-@pytest.mark.timeout(900)
 def test_all_checks_pass_and_are_in_the_report(tmp_path):
     run, report = doctor(QUICKLY, tmp_path, "--device", "cuda:1")
     assert run.returncode == 0, report

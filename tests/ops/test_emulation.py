@@ -17,7 +17,6 @@ pytestmark = pytest.mark.slow
 TESTS = "tests/ops/test_cuda.py"
 
 
-@pytest.mark.timeout(900)  # on a machine that is busy; about a minute of CPU
 @pytest.mark.sanitizer
 def test_kernels_equal_the_cpus(tmp_path: Path) -> None:
     result = emulated.run_watched(emulated.build(tmp_path / "kernels.so"), TESTS)

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.support import budget, selection
+from tests.support import budget, selection, tiers
 from tests.support.forked import PYTHON
 from tests.support.tools import tool
 
@@ -132,6 +132,26 @@ def test_no_test_starts_after_the_deadline(tmp_path: Path) -> None:
     assert (tmp_path / "stopped").exists()
     rows = map(str.split, (tmp_path / "seconds.tsv").read_text().splitlines())
     assert {file: float(seconds) for seconds, file in rows}["tests/test_b.py"] >= 0.2
+
+
+SLEEPING = """
+import time, pytest
+@pytest.mark.slow
+def test_slow(): time.sleep(0.3)
+@pytest.mark.xfail(strict=True)
+def test_quick(): time.sleep(30)
+@pytest.mark.slow
+@pytest.mark.timeout(0.1, func_only=True)
+@pytest.mark.xfail(strict=True)
+def test_slow_with_its_own_timeout(): time.sleep(30)
+"""
+
+
+@pytest.mark.slow
+def test_slow_tests_get_a_longer_timeout(tmp_path: Path) -> None:
+    (tmp_path / "test_it.py").write_text(SLEEPING)
+    options = "-p", "timeout", "-p", tiers.__name__, "--timeout=0.1", "-o", "timeout_func_only=true"
+    assert "1 passed, 2 xfailed" in run_pytest(tmp_path, *options)
 
 
 @pytest.mark.parametrize(

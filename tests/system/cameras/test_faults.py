@@ -6,7 +6,6 @@ from tests.system.cameras.faults import parked_tracks, run
 
 @pytest.mark.cluster
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_a_parked_object_enters_once_across_outages(redis_installed, tmp_path):
     violations, logs = run(tmp_path, ["h265"], ["slip", "kill-worker"], is_timed=False)
     assert violations == []

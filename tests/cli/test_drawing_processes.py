@@ -38,6 +38,7 @@ def draw(folder, expected):
     return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*.*")}, has_children
 
 
+@pytest.mark.slow
 def test_only_a_large_job_starts_children_and_they_write_the_same_files(tmp_path):
     files, has_children = draw(tmp_path / "small", len(OUTCOMES))
     assert not has_children

@@ -154,7 +154,7 @@ def offers(command, option):
     return command != "evaluate" or option.measured
 
 
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("command", ["submit", *(pytest.param(each, marks=pytest.mark.slow) for each in COMMANDS[1:])])
 @pytest.mark.parametrize("option", OPTIONS.values(), ids=list(OPTIONS))
 def test_an_option_reaches_the_request_or_is_refused(run, server, command, option):
     on_video = option in VIDEO_OPTIONS

@@ -197,6 +197,7 @@ def test_numbers_that_mean_nothing_are_refused(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("main", "arguments", "message"),
     [

@@ -41,6 +41,7 @@ def members(data, start):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dialect", [tarfile.USTAR_FORMAT, tarfile.GNU_FORMAT, tarfile.PAX_FORMAT])
 def test_members_and_damage_are_those_of_tarfile(monkeypatch, dialect):
     chance = random.Random(dialect)

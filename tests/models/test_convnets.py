@@ -157,6 +157,7 @@ def test_mobilenet_v3_can_be_dilated_reduced_and_narrowed(name: str) -> None:
     assert max(smaller) < size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["vgg11", "googlenet", "inception_v3"])
 def test_initialisation_can_be_left_to_torch(name: str) -> None:
     model = models.get_model(name, init_weights=False)

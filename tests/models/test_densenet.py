@@ -21,6 +21,7 @@ def images() -> Tensor:
     return torch.randn(2, 3, 64, 64, generator=torch.Generator().manual_seed(3))
 
 
+@pytest.mark.slow
 def test_recomputing_changes_neither_output_nor_gradients(images: Tensor) -> None:
     results = []
     for memory_efficient in (False, True):

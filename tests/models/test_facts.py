@@ -233,6 +233,7 @@ def test_the_references_facts_are_not_replaced(checkout: Checkout, capsys: pytes
     assert {path: path.read_bytes() for path in checkout.zoo.rglob("*.json")} == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["quantized_shufflenet_v2_x0_5", "lraspp_mobilenet_v3_large", "raft_small", "ssdlite320_mobilenet_v3_large"]
 )

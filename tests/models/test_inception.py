@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from tests.support.models import parts
 from torch import Tensor, nn
 
 from zoofleet import models
@@ -15,7 +16,7 @@ from zoofleet.models import GoogLeNet_Weights, GoogLeNetOutputs, Inception_V3_We
 HEADS = {"googlenet": {"aux1", "aux2"}, "inception_v3": {"AuxLogits"}}
 WEIGHTS = {"googlenet": GoogLeNet_Weights.IMAGENET1K_V1, "inception_v3": Inception_V3_Weights.IMAGENET1K_V1}
 
-families = pytest.mark.parametrize("name", list(HEADS))
+families = pytest.mark.parametrize("name", parts.marked(HEADS, ["googlenet"]))
 
 
 def _small(name: str, **options: bool) -> nn.Module:

@@ -207,6 +207,7 @@ def replace_last(model: nn.Module, layer: str) -> nn.Module:
     return new
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("builder", "layer"),
     [
@@ -265,6 +266,7 @@ def fcn() -> nn.Module:
     return segmentation.FCN(body, FCNHead(512, CLASSES))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", [deeplab, deeplab_last, lraspp, fcn], ids=lambda recipe: recipe.__name__)
 def test_segmenters_of_replaced_parts_train_and_segment(recipe: Callable[[], nn.Module]) -> None:
     model = recipe().train()

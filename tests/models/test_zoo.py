@@ -33,7 +33,6 @@ OTHERS = [name for name, info in _catalog.builders().items() if name not in WIDE
 QUICKEST = ("lraspp_mobilenet_v3_large", "quantized_shufflenet_v2_x0_5", "resnet18")
 QUICK = (
     *QUICKEST,
-    "convnext_tiny",
     "deeplabv3_mobilenet_v3_large",
     "densenet121",
     "efficientnet_b0",

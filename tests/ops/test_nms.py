@@ -50,6 +50,7 @@ def test_more_boxes_than_blocks(generator: torch.Generator) -> None:
     assert torch.equal(kept, _reference.nms(boxes, scores, 0.4))
 
 
+@pytest.mark.slow
 def test_hundred_thousand_boxes(generator: torch.Generator) -> None:
     corner = torch.arange(100_000).float()[:, None] * torch.tensor([10.0, 0.0])
     boxes = torch.cat([corner, corner + 9], dim=1)

@@ -41,6 +41,7 @@ def test_compiles_from_turing_to_blackwell(capability: int, compiler: Compiler, 
         assert kernel.encode() in code
 
 
+@pytest.mark.slow
 def test_newer_device_gets_ptx_of_the_newest_before_it(compiler: Compiler, program: Program) -> None:
     newest = compiler.architectures()[-1]
     target = compiler.target(newest + 1)

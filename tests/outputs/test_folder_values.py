@@ -159,6 +159,7 @@ def test_a_second_run_merges_into_either_spelling(tmp_path):
     assert list(map(respelled, new)) == list(map(respelled, old))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_the_copy_has_the_values_of_the_lines(seed, tmp_path, monkeypatch):
     write(tmp_path, random_results(seed))

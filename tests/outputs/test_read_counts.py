@@ -109,6 +109,7 @@ def seconds_of(history):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["delta", "parquet", "jsonl", "results", "file"])
 def test_every_format_gives_the_counts_of_the_job(tmp_path, monkeypatch, form):
     monkeypatch.setattr(stored_counts, "_BLOCK_ROWS", 10)

@@ -130,6 +130,7 @@ def test_values_of_an_earlier_release_or_another_tool_stay_as_they_are(tmp_path)
     }
 
 
+@pytest.mark.slow
 def test_the_files_of_cameras_in_both_formats(s3):
     outage = {"cause": "source", "start": TIME, "end": None, "error": "down"}
     rows = [{"stream": "gate", "time": TIME, "frame": 0, **RESULT}, {"stream": "gate", "time": TIME, "outage": outage}]

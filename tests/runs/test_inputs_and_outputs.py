@@ -22,7 +22,7 @@ from typer import BadParameter
 from zoofleet import Classify, Detect, Manifest, read_output, submit
 from zoofleet.errors import FailedPreconditionError, IncompleteRunError, UsageError
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 TASK = Classify(CLASSIFIER, top_k=1)
 COLORS = ["blue", "green", "red"]
@@ -52,7 +52,6 @@ def as_csv(table):
     return pd.read_csv(io.StringIO(table.to_csv(index=False)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("column", [list, pd.Series, pa.array, iter])
 def test_a_column_of_paths_and_urls_joins_with_its_results(site, column, capsys):
     paths = ["./in/red.png", f"{site}/in/blue.png?size=1", "in/gone.png", "./in/red.png", f"{site}/gone"]
@@ -88,7 +87,6 @@ def test_the_command_takes_urls_and_lists(site):
         submit("list.csv", TASK, "list.csv")
 
 
-@pytest.mark.slow
 def test_every_job_and_output_gives_the_table_of_the_csv():
     save_photos("photos", 4)
     save_detector("best.onnx", "red", "grün")
@@ -146,7 +144,6 @@ def test_python_raises_if_the_earlier_results_stay():
         submit(["gone.png"], TASK)
 
 
-@pytest.mark.slow
 def test_copies_follow_the_results_unless_they_were_edited():
     for form in ("csv", "parquet", "coco"):
         submit("in", DETECTOR, output_format=form)
@@ -177,7 +174,6 @@ def test_an_export_says_where_its_label_maps_are():
     assert "not copied" not in command("jobs results classes --out elsewhere/classes.csv").err
 
 
-@pytest.mark.slow
 def test_a_notebook_shows_a_progress_bar():
     from jupyter_client.manager import start_new_kernel
 
@@ -194,7 +190,6 @@ def test_a_notebook_shows_a_progress_bar():
     assert "Warning" not in "".join(each["content"].get("text", "") for each in messages)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", ["--skip-done out", "--output-format delta"])
 def test_a_moved_project_gets_a_warning(options):
     command(f"submit in -m {CLASSIFIER} {options}")
@@ -216,7 +211,6 @@ def test_the_summary_counts_images_at_the_limit_of_detections(form):
     assert "2 of 7 items reached the limit" in command(f"{line} 2").err and "limit" not in command(f"{line} 3").err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["csv", "jsonl", "parquet"])
 def test_start_and_end_columns_get_a_warning(suffix):
     save_video(Path("a.mp4"), ["red"] * 2)
@@ -229,7 +223,6 @@ def test_start_and_end_columns_get_a_warning(suffix):
         assert printed.count("regardless of") == printed.count("regardless of 'time_start', 'End (s)';") == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"skip_done": "out"}, {"output_format": "delta"}])
 def test_every_spelling_of_a_list_is_in_its_table(site, options):
     submit("in", TASK, **options)
@@ -307,7 +300,6 @@ def test_an_output_of_new_results_is_empty_if_nothing_is_new(out):
     assert out != "new.csv" or pd.read_csv(out).empty
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1"])
 def test_a_run_finishes_if_its_locale_cannot_print_the_summary(encoding):
     def run(line):

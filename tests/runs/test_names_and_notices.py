@@ -9,7 +9,7 @@ from tests.support.runs import CLASSIFIER, DETECTOR, SEGMENTER, command, save_im
 
 from zoofleet import read_output
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("client")]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.usefixtures("client")]
 
 
 def names_in(folder):
@@ -50,7 +50,6 @@ def test_a_rerun_replaces_an_annotated_image_that_has_an_ascii_name():
     assert sorted(row[0] for row in read_output("out")["categories"].to_pylist()) == ["blue", "red"]
 
 
-@pytest.mark.slow
 def test_the_bar_of_a_finished_video_job_is_full():
     save_video(Path("a.mp4"), ["red"] * 20)
     assert re.search(r"Results.* 4/4 ", command(f"submit a.mp4 -m {CLASSIFIER} --frame-step 10 --out a.csv").err)

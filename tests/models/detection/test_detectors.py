@@ -318,6 +318,7 @@ def test_options_reach_their_places() -> None:
     assert shapes["roi_heads.mask_predictor.mask_fcn_logits.weight"] == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("builder", "defaults"),
     [

@@ -46,6 +46,7 @@ def test_another_definition_has_other_anchors() -> None:
     assert not generator.state_dict()
 
 
+@pytest.mark.slow
 def test_training_may_follow_inference_mode() -> None:
     torch.manual_seed(0)
     model = ssdlite320_mobilenet_v3_large(weights=None, weights_backbone=None)

@@ -32,6 +32,7 @@ def _build(name: str, **options: Any) -> nn.Module:
     return models.get_model(name, weights_backbone=None, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUILDERS)
 def test_an_auxiliary_head_reads_earlier_features(name: str) -> None:
     children, channels, aux_height, out_height = BUILDERS[name]
@@ -48,6 +49,7 @@ def test_an_auxiliary_head_reads_earlier_features(name: str) -> None:
     assert not torch.allclose(results["out"], results["aux"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [n for n, b in _catalog.builders().items() if b.task == "segmentation"])
 def test_published_weights_have_auxiliary_heads(name: str) -> None:
     published = models.get_model_weights(name).DEFAULT.meta["num_params"]

@@ -34,6 +34,7 @@ from zoofleet.v1 import fleet_pb2, jobs_pb2
 DEAR = "raft_large@C_T_SKHT_V2"
 
 
+@pytest.mark.slow
 async def test_numbers_follow_the_work_and_its_cost(cluster: Cluster) -> None:
     await cluster.start()
     keda = Keda(cluster.client.channel)

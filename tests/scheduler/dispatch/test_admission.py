@@ -35,6 +35,7 @@ def hanging(count, root):
     return [vision_pb2.Item(item_id=str(n), media=[{"uri": f"{root}/sleep%203600"}]) for n in range(count)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("milliseconds", "frames", "count"),
     [(5, 20, 18), (6, 256, 9), (1000, 20, 1)],
@@ -49,6 +50,7 @@ async def test_segments_are_admitted_until_the_decoders_or_the_device_are_full(c
     assert await settled_count(cluster, count) == count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("threads", "limit", "count"), [(0, None, 4), (8, None, 8), (8, 2000, 2)])
 async def test_the_bytes_in_flight_grow_with_the_decoders_unless_they_are_set(
     cluster, monkeypatch, threads, limit, count

@@ -201,6 +201,7 @@ async def test_a_broken_upload_makes_room_for_others_and_expires(cluster: Cluste
     await until(expired)
 
 
+@pytest.mark.slow
 async def test_clients_that_cannot_go_on_send_all_of_it_again(cluster: Cluster) -> None:
     await cluster.start()
     items = [b"%d " % index + bytes(10_000) for index in range(1000)]

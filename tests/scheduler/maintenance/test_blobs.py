@@ -92,6 +92,7 @@ async def test_large_items_lie_in_the_blob_store_until_they_are_done(cluster: Cl
     await all_gone(cluster, blobs)
 
 
+@pytest.mark.slow
 async def test_replicas_with_different_stores_do_not_run_side_by_side(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(blob_uri=str(tmp_path / "blobs"))
     await until(lambda: cluster.store.call("GET", keys.BLOB_STORE))

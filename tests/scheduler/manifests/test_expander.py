@@ -344,6 +344,7 @@ class Flaky:
             yield item
 
 
+@pytest.mark.slow
 async def test_a_storage_that_is_away_for_a_while_is_waited_for(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

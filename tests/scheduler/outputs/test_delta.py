@@ -67,6 +67,7 @@ async def refusal(cluster, output, *tasks, **options):
     return caught.value
 
 
+@pytest.mark.slow
 async def test_a_second_upload_runs_only_what_is_new_changed_or_failed(cluster, started, tmp_path):
     photos, table = tmp_path / "in", tmp_path / "table"
     files = {"a/1.jpg": "one", "b/1.jpg": "other", "a/2.jpg": "two", "a/3.jpg": "bad"}

@@ -76,6 +76,7 @@ def records(folder):
     return [json.loads(line) for part in sorted(folder.glob("out/part-*")) for line in part.read_text().splitlines()]
 
 
+@pytest.mark.slow
 async def test_jobs_write_more_than_the_quota_holds(store, queue, small, tmp_path):
     jobs = {await put(queue, 90, tmp_path / name): tmp_path / name for name in ("a", "b")}
     assert await work(queue) == 32  # four parts each, while nobody writes
@@ -104,6 +105,7 @@ async def test_a_job_of_one_part_stays_readable(store, queue, small, tmp_path):
     assert len((await queue.read_results(job_id, 0))[1]) == len(records(tmp_path)) == 3
 
 
+@pytest.mark.slow
 async def test_writing_does_not_resume_a_job_that_a_client_paused(store, queue, small, tmp_path):
     job_id = await put(queue, 40, tmp_path)
     await work(queue)

@@ -59,6 +59,7 @@ async def test_a_worker_that_has_measured_nothing_goes_by_the_operations_of_the_
     assert counts["b"] > 5 * counts["a"] > 0  # MobileNetV3 has 0.2, ResNet-50 4.1 billion operations
 
 
+@pytest.mark.slow
 async def test_tenants_get_equal_device_time_not_equally_many_items(store: Store) -> None:
     queue = Queue(store, SchedulerConfig(max_tenant_bytes=10**9))
     await put(queue, 2_000, MODEL, tenant="slow")

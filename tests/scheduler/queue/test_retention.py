@@ -20,6 +20,7 @@ from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 
 
+@pytest.mark.slow
 async def test_jobs_that_have_expired_are_forgotten_in_one_sweep(cluster: Cluster) -> None:
     for number in range(450):
         await cluster.store.call("ZADD", f"{keys.ROOT}:endings", 1, f"{number:032x}:default:0:")

@@ -61,6 +61,7 @@ def boxes(found):
     return found.boxes[np.argsort(found.boxes[:, 0])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "model"),
     [

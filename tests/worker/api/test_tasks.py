@@ -89,7 +89,7 @@ async def test_segment(worker: Worker, media: Path) -> None:
     assert found.categories == tuple(weights.meta["categories"])
 
 
-@pytest.mark.parametrize("size", [(427, 640), (37, 53), (520, 780), (3000, 2000)])
+@pytest.mark.parametrize("size", [(427, 640), (37, 53), (520, 780), pytest.param((3000, 2000), marks=pytest.mark.slow)])
 def test_label_maps_of_any_size_equal_those_of_upsampled_logits(size: tuple[int, int]) -> None:
     logits = torch.randn(21, 65, 98, generator=torch.Generator().manual_seed(0))
     expected = functional.interpolate(logits[None], size, mode="bilinear", align_corners=False)[0].argmax(dim=0)

@@ -54,6 +54,7 @@ async def assert_crops_as_by_hand(client, found, image, margin=0.0):
         np.testing.assert_allclose(crop.embedding, by_hand.embedding, atol=1e-4)
 
 
+@pytest.mark.slow
 async def test_crops_equal_crops_made_by_hand(client, worker):
     image = shapes()
     plain = await client.detect(image, model=DETECTOR)

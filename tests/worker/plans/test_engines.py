@@ -52,6 +52,7 @@ class Skip(nn.Module):
         return y + self.relu(y)
 
 
+@pytest.mark.slow
 @torch.no_grad()
 def test_winograd_replaces_what_it_supports_and_leaves_the_model_unchanged(tmp_path):
     relu = nn.ReLU()

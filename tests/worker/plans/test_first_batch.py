@@ -123,6 +123,7 @@ def raises(_):
     raise RuntimeError("a broken kernel")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "fault", "reason"),
     [

@@ -90,6 +90,7 @@ def test_moving_to_the_host_keeps_values_and_strides() -> None:
     assert torch.equal(module.weight, weight) and module.weight.stride() == weight.stride()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

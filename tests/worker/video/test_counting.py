@@ -199,6 +199,7 @@ def is_balanced(results):
     return all(zone.enter_count - zone.exit_count == zone.occupancy for zone in zones)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_worker", [False, True])
 @pytest.mark.parametrize("gap", [0, 8, 250])
 def test_wherever_a_gap_falls_nothing_is_counted_twice(other_worker, gap):

@@ -147,6 +147,7 @@ def test_times_are_true_and_only_omitted_frames_are_missing(monkeypatch, encodin
     assert seen[-1].sent - seen[-1].captured < (2.5 if fault[0] == "bursts" else 0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("encoding", "open_gop"), [(B_FRAMES, False), (HEVC, False), (("hevc", 3, 50), True)], ids=str)
 def test_a_slow_decoder_skips_and_counts_only_wanted_frames_as_dropped(monkeypatch, encoding, open_gop):
     seen = watch(monkeypatch, encoding, open_gop=open_gop, cost=lambda now: 0.2 if FAULT < now < 1011 else 0.001)

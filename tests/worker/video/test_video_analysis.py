@@ -42,6 +42,7 @@ def encoded_frames(clip: bytes) -> list[bytes]:
     return frames
 
 
+@pytest.mark.slow
 async def test_all_kinds_of_task_over_one_decode(worker: Worker, clip: bytes) -> None:
     header = vision_pb2.VideoHeader(tasks=[CLASSIFY, FLOW, CLIP], frame_step=3, max_frames=6)
     responses = await analyze(worker.address, header, clip)
@@ -90,6 +91,7 @@ async def test_a_truncated_video_gives_its_frames_and_then_the_error(worker: Wor
     assert "12 frames" in str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("container", ["avi", "mp4", "matroska"])
 async def test_videos_whose_tags_are_no_utf8_are_analysed(worker: Worker, container: str) -> None:
     header = vision_pb2.VideoHeader(tasks=[CLASSIFY])

@@ -31,6 +31,7 @@ from zoofleet.worker.ffmpeg.cut import cut_video
 TASKS = video_tasks([Classify("mobilenet_v3_large@random")])
 
 
+@pytest.mark.slow
 async def test_segments_are_those_of_a_local_file_however_often_the_reader_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -225,6 +225,7 @@ async def test_segments_give_what_the_whole_gives(worker: Worker, tmp_path: Path
         assert_same(one, other)
 
 
+@pytest.mark.slow
 def test_only_unfinished_videos_keep_a_tracker():
     def trackers():
         gc.collect()

@@ -62,6 +62,10 @@ def test_the_file_keeps_all_of_it(tmp_path: Path) -> None:
     assert record["failures"] == [{"item": "tench/é.jpg", "error": "no image"}]
 
 
+def test_the_file_keeps_a_score_threshold_of_zero(tmp_path: Path) -> None:
+    assert Evaluation.from_json(kept(tmp_path, replace(EVALUATION, score_threshold=0.0))).score_threshold == 0
+
+
 def test_what_was_not_measured_is_null(tmp_path: Path) -> None:
     assert json.loads(FLOW.to_json())["metrics"] == {"epe": None}
     assert math.isnan(Evaluation.from_json(kept(tmp_path, FLOW)).metrics["epe"])

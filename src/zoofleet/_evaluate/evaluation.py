@@ -103,7 +103,7 @@ class Evaluation:
             }
 
         Values that were not measured are null. The keys `split`, `class_matching`, `confusion`, `curves`, `worst`,
-        `score_threshold`, `model_name` and `mistakes` are added unless they are empty, and `splits` unless it is None.
+        `model_name` and `mistakes` are omitted if they are empty, and `score_threshold` and `splits` if they are None.
         """
         record: dict[str, object] = {
             "model": self.model,
@@ -124,11 +124,12 @@ class Evaluation:
             "confusion": {name: dict(row) for name, row in self.confusion.items()},
             "curves": dict(self.curves),
             "worst": list(map(_mistake_row, self.worst)),
-            "score_threshold": self.score_threshold,
             "model_name": self.model_name,
             "mistakes": list(map(_mistake_row, self.mistakes)),
         }
         record |= {name: value for name, value in details.items() if value}
+        if self.score_threshold is not None:
+            record["score_threshold"] = self.score_threshold
         if self.splits is not None:
             record["splits"] = list(self.splits)
         return json.dumps(record, ensure_ascii=False, indent=2, allow_nan=False) + "\n"

@@ -27,6 +27,9 @@ const CHUNK_BYTES = 2 * 1024 * 1024;
 // Milliseconds that a short call may take. Uploads and result streams have no deadline.
 const CALL_TIMEOUT = 60_000;
 
+// Milliseconds that an upload waits to learn where it can resume. After that, it starts from the first file.
+const HEADERS_TIMEOUT = 10_000;
+
 export class JobsClient {
   #stub;
   #timeout;
@@ -90,8 +93,9 @@ export class JobsClient {
     try {
       const headers = once(call, "metadata", { signal });
       call.write({ spec, acceptsResume: true });
-      const [metadata] = await headers;
-      const stored = mayResume ? parseInt(metadata.get("zoofleet-staged")[0] ?? "0") : 0;
+      // If the scheduler dies now, a proxy such as Traefik reports that only once more data is sent.
+      const [metadata] = await Promise.race([headers, sleep(HEADERS_TIMEOUT, [], { signal })]);
+      const stored = mayResume ? parseInt(metadata?.get("zoofleet-staged")[0] ?? "0") : 0;
       if (stored) call.write({ resumeAfter: stored });
       for (let index = stored; index < paths.length; index++) {
         for await (const [file, share] of chunks(paths[index])) {

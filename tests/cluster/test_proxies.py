@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -67,6 +68,13 @@ def start_traefik(folder, configs):
     return subprocess.Popen([program("traefik", "traefik=3"), "--configFile", "traefik.yml"], cwd=folder)
 
 
+def localized(address, schedulers):
+    """Return the manual's configurations for a proxy at `address`, in front of two schedulers' addresses."""
+    configs = (each.code for each in snippets("docs/proxies.md"))
+    configs = (re.sub(r"scheduler-(\d):50051", lambda found: schedulers[int(found[1]) - 1], each) for each in configs)
+    return [re.sub(r":?50051", address, each) for each in configs]
+
+
 def is_listening(address):
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", int(address.rpartition(":")[2]))) == 0
@@ -112,13 +120,7 @@ def test_clients_read_everything_once_across_restarts_and_a_kill(redis_server, t
             schedulers[index].wait()
             schedulers[index] = replicas[index].start_scheduler(*options)
 
-        def localized(config):
-            config = re.sub(r"scheduler-(\d):50051", lambda found: replicas[int(found[1]) - 1].address, config)
-            return re.sub(r":?50051", address, config)
-
-        proxy = stack.enter_context(
-            start_proxy(tmp_path, [localized(each.code) for each in snippets("docs/proxies.md")])
-        )
+        proxy = stack.enter_context(start_proxy(tmp_path, localized(address, [each.address for each in replicas])))
         stack.callback(proxy.terminate)
         block_until(lambda: is_listening(address), "the proxy does not listen")
         client = stack.enter_context(Client(address))
@@ -153,6 +155,32 @@ def test_clients_read_everything_once_across_restarts_and_a_kill(redis_server, t
         text = (tmp_path / f"{name}-video.txt").read_text()
         frames = [int(each) for each in re.findall(r'(?:index: |"frame":)(\d+)', text)]
         assert frames == FRAMES[name == "stubs" :], name  # protobuf's text format omits the index 0
+
+
+def test_uploads_continue_if_the_scheduler_dies_before_it_sends_headers(cluster, tmp_path):
+    commands, address = write_clients(tmp_path), f"127.0.0.1:{free_port()}"
+    (tmp_path / "photos").mkdir()
+    Image.new("RGB", (64, 64)).save(tmp_path / PHOTOS[0])
+    scheduler = cluster.start_scheduler()
+    with ExitStack() as stack:
+        proxy = stack.enter_context(start_traefik(tmp_path, localized(address, [cluster.address] * 2)))
+        stack.callback(proxy.terminate)
+        block_until(lambda: is_listening(address), "the proxy does not listen")
+        client = stack.enter_context(Client(address))
+        assert list(client.list_jobs()) == []
+        scheduler.send_signal(signal.SIGSTOP)
+        stack.callback(scheduler.kill)
+        for command in commands.values():
+            run = subprocess.Popen(
+                [*command, address, json.dumps({"model": MODEL}), PHOTOS[0]], cwd=tmp_path, start_new_session=True
+            )
+            stack.enter_context(run)
+            stack.callback(os.killpg, run.pid, signal.SIGKILL)
+        time.sleep(5)  # for the clients' first messages to reach the stopped scheduler
+        scheduler.kill()
+        scheduler.wait()
+        cluster.start_scheduler()
+        block_until(lambda: len(list(client.list_jobs())) == len(commands), "an upload did not finish")
 
 
 def printed_ids(path):

@@ -242,7 +242,8 @@ class Feed:
                 self._counts.skipped.update({reason: found.get(reason, 0) for reason in DONE_REASONS})
         if reader.is_complete and not reader.first + reader.count + done:
             skipped = reader.listing.describe_skipped() if reader.listing else ""
-            raise ReadError(InvalidArgumentError(f"{reader.uri} lists no items{skipped}; accepted: 1 or more"))
+            hint = ". To analyze videos, set a video option such as --frame-step 1" if "video" in found else ""
+            raise ReadError(InvalidArgumentError(f"{reader.uri} lists no items{skipped}; accepted: 1 or more{hint}"))
         self.check_count(reader.first + reader.count)
 
     def check_count(self, items: int) -> None:

@@ -136,4 +136,5 @@ async def test_the_counts_survive_a_killed_scheduler(cluster, tmp_path):
         job = await client.wait_job(name, timeout=120)
         assert (job.state, job.item_count, job.skipped) == (JobState.SUCCEEDED, 100, {"sidecar": 100})
         job = await client.create_job(Manifest(f"{tmp_path.as_uri()}/videos/"), [Classify(MODEL)])
-        assert "lists no items (skipped 1 video)" in str((await client.wait_job(job.name, timeout=120)).error)
+        error = str((await client.wait_job(job.name, timeout=120)).error)
+        assert "lists no items (skipped 1 video)" in error and "--frame-step 1" in error

@@ -250,3 +250,9 @@ def test_a_released_option_without_effect_gets_a_warning(run, server, command, f
 def test_an_option_with_effect_gets_no_warning(run, server, flags):
     assert "warning" not in run("submit", "detect", flags)
     assert server.request is not None
+
+
+@pytest.mark.parametrize("name", ["boxes.csv", "boxes.Parquet", "boxes.jsonl"])
+def test_video_warns_that_it_writes_no_table(run, server, name):
+    assert f"warning: --out {name} is written as a folder" in run("video", "detect", {"--out": name})
+    assert server.request is not None

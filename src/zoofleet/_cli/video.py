@@ -172,6 +172,8 @@ def _warn_before_start(context: typer.Context, tasks: Sequence[VideoTask], file:
     from zoofleet._runs.disk_estimate import video_disk_warning
 
     given = context.params
+    if Path(given["out"]).suffix.lower() in (".csv", ".parquet", ".jsonl"):
+        warn(f"--out {given['out']} is written as a folder; for one table, use 'zoofleet submit' with the same options")
     if not live:
         warn_unused(context, "without --live", "max_delay")
     elif any(isinstance(each.task, Segment | EstimateFlow) for each in tasks):

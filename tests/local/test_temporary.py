@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import warnings
-from contextlib import suppress
+from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,6 +20,7 @@ from pycocotools.coco import COCO
 from tests.compatibility import releases
 from tests.support import onnx_graphs as graphs
 from tests.support.client.up import WAIT, Up
+from tests.support.cluster import Cluster
 from tests.support.colored_photos import photo, save_detector
 from tests.support.s3 import s3  # noqa: F401
 from tests.support.video_files import video
@@ -111,6 +112,32 @@ def test_two_commands_at_once_fill_one_table_and_a_changed_file_replaces_its_res
     assert categories("table") == categories("out") == [["rot"], ["grün"]]
     assert "already done" in submit("--skip-done", "out", "--skip-done", "table")
     assert [each.name for each in Path("data/temporary").iterdir() if each.is_dir()] == []
+
+
+def test_every_command_finds_up_on_another_port(tmp_path):
+    up = Up(tmp_path)
+    try:
+        with Client(up.address) as client:
+            job = client.create_job([Path("photos/1.png")], [Task("squeezenet1_1@random")], pool="later")
+        prefix = job.name.removeprefix("jobs/")[:8]
+        assert prefix in finish(start("jobs", "list"))
+        assert "later" in finish(start("jobs", "show", prefix))
+        assert "is on workers/" in finish(start("models", "load", "squeezenet1_1@random"))
+        assert "no Zoofleet server answers" in finish(start("jobs", "list", "--address", DEFAULT_ADDRESS), 1)
+    finally:
+        up.stop(signal.SIGTERM)
+
+
+def test_a_log_says_that_a_model_file_waits_for_a_worker(redis_server, tmp_path, monkeypatch):
+    monkeypatch.delenv("ZOOFLEET_VERBOSE")
+    with closing(Cluster(redis_server.url, tmp_path / "cluster.log")) as cluster, Path("log").open("w") as log:
+        cluster.start_scheduler("--blob-uri", str(tmp_path / "blobs"))
+        command = [sys.executable, "-m", "zoofleet", "submit", "photos", "-m", "Best Model.onnx", "-a", cluster.address]
+        with subprocess.Popen(command, stdout=log, stderr=log) as run:
+            try:
+                block_until(lambda: "Waiting for a worker" in Path("log").read_text(), "the log is silent")
+            finally:
+                run.kill()
 
 
 def test_it_shares_models_with_up_but_not_jobs(tmp_path):

@@ -13,12 +13,23 @@ from typing import Annotated, Any, TypeAlias
 import typer
 
 from zoofleet._cli.durations import without_ago
-from zoofleet._runs.cluster import connect
+from zoofleet._runs.cluster import Cluster, connect
 from zoofleet._terminal.console import VERBOSE_VARIABLE, warn
 from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.names import job_name
 from zoofleet._wire.units import parse_duration
 from zoofleet.errors import InvalidArgumentError, NotFoundError, UsageError
+
+
+def _given_or_running(context: typer.Context, address: str) -> str:
+    """Return `address` if the user has set it. Otherwise, prefer the address of a cluster that runs on this machine."""
+    source = context.get_parameter_source("address")
+    if context.resilient_parsing or source is None or source.name != "DEFAULT":
+        return address
+    cluster = Cluster()
+    cluster.use_existing()
+    return cluster.reach()
+
 
 Address: TypeAlias = Annotated[
     str,
@@ -29,6 +40,7 @@ Address: TypeAlias = Annotated[
         metavar="HOST:PORT",
         help="The address of the scheduler.",
         show_default=True,
+        callback=_given_or_running,
         is_eager=True,  # parsed before `JobName`, which needs it
     ),
 ]

@@ -80,7 +80,9 @@ class Cluster:
             self._start()
 
     def use_existing(self) -> None:
-        """Never start a temporary cluster: use the given or the default address, even if no server listens there."""
+        """Never start a temporary cluster: use the given address, a running cluster, or else the default address."""
+        with suppress(ZoofleetError):  # an unusable data directory has no running cluster
+            self._address = self._address or self._running
         self._address = self._address or DEFAULT_ADDRESS
 
     def reach(self, *, for_listing: bool = False, workers: bool = True) -> str:

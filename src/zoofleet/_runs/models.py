@@ -32,7 +32,8 @@ def add_models(cluster: Cluster, texts: Sequence[str]) -> dict[str, str]:
 
 def _add(cluster: Cluster, source: str) -> str:
     with cluster.connect_early() as client, download_bars(transient=True) as bars:
-        weights = client.add_model(source, tenant=cluster.tenant, on_progress=Stages(bars).show)
+        stages = Stages(bars, logs_waiting=not cluster.is_temporary)  # a temporary cluster's worker is about to join
+        weights = client.add_model(source, tenant=cluster.tenant, on_progress=stages.show)
     cluster.added_models[source] = weights
     detail(f"{without_login(source)} is {weights.model}, from the file {weights.file}")
     for note in weights.notes:

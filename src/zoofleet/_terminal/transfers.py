@@ -39,12 +39,16 @@ def download_bars(*, transient: bool = False) -> Bars:
 
 
 class Stages:
-    """Shows the progress of adding a model: a bar for each download or upload, and a line for each other stage."""
+    """Shows the progress of adding a model: a bar for each download or upload, and a line for each other stage.
 
-    def __init__(self, bars: Bars, **titles: str) -> None:
+    Transient bars write only stages that can take long to logs: exporting, and with `logs_waiting` also waiting.
+    """
+
+    def __init__(self, bars: Bars, *, logs_waiting: bool = False, **titles: str) -> None:
         from zoofleet._client.weights import EXPORT_NOTICE  # slow to import
 
         self._titles = _TITLES | {"exporting": EXPORT_NOTICE} | titles
+        self._logged = ("exporting", "waiting") if logs_waiting else ("exporting",)
         self._bars = bars
         self._tasks: dict[str, TaskID] = {}
 
@@ -55,7 +59,7 @@ class Stages:
             if stage not in self._tasks:
                 self._tasks[stage] = self._bars.add_task(title)
             self._bars.update(self._tasks[stage], completed=done, total=total)
-        elif self._bars.live.transient and stage != "exporting":  # exporting is slow, so logs show it too
+        elif self._bars.live.transient and stage not in self._logged:
             self._bars.show_status(f"{title} …")
         else:
             self._bars.console.print(f"{title} …", soft_wrap=True)

@@ -4,8 +4,8 @@
 - A child inherits only the listed environment variables, because the others may hold credentials.
 - On Linux, a child has a memory limit and writes no core dump. If memory runs out, the kernel kills the child first.
 
-The servers of `zoofleet up` follow only the first rule. This file is also the script that applies the limits in the
-child, so it imports only the standard library.
+The servers of `zoofleet up` and the conda-forge installer follow only the first rule. This file is also the script that
+applies the limits in the child, so it imports only the standard library.
 """
 
 from __future__ import annotations

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
+import importlib.util
 import os
-from concurrent.futures import ThreadPoolExecutor
+import signal
+import subprocess
 from pathlib import Path
 from typing import Final
 
+from zoofleet import _launcher
+from zoofleet._local import child
 from zoofleet._portable import folder_problem, locked
 from zoofleet.errors import UnavailableError
 
-_CHANNEL: Final = "conda-forge"
+_INSTALLER: Final = Path(__file__).with_name("conda_forge_main.py")
 
 
 def program(name: str, package: str) -> Path:
@@ -36,23 +39,24 @@ def program(name: str, package: str) -> Path:
             folder.mkdir(parents=True, exist_ok=True)
             with locked(folder / "lock"):
                 if not installed.exists():
-                    with ThreadPoolExecutor(1) as thread:  # a new thread: this one may already run an event loop
-                        thread.submit(asyncio.run, _install(package, folder)).result()
+                    _install(package, folder)
                     installed.touch()
         except OSError as error:
             raise UnavailableError(folder_problem(cache, error, "XDG_CACHE_HOME")) from None
     return folder / "bin" / name
 
 
-async def _install(package: str, folder: Path) -> None:
-    try:
-        import rattler
-    except ImportError as error:
-        raise UnavailableError(
-            "py-rattler is not installed (run pip install '.[up]' in a clone of Zoofleet)"
-        ) from error
-    try:
-        records = await rattler.solve([_CHANNEL], [package], virtual_packages=rattler.VirtualPackage.detect())
-        await rattler.install(records, folder, show_progress=False)
-    except Exception as error:
-        raise UnavailableError(f"cannot install {package} from {_CHANNEL}: {error}") from error
+def _install(package: str, folder: Path) -> None:
+    """Install a package into `folder` in a child process, which cannot outlive the caller's lock on that folder."""
+    if importlib.util.find_spec("rattler") is None:
+        raise UnavailableError("py-rattler is not installed (run pip install '.[up]' in a clone of Zoofleet)")
+    installer = subprocess.run(
+        child.command(signal.SIGKILL, _launcher.command(str(_INSTALLER), package, str(folder), memory=None)),
+        env=os.environ | {"PYTHONPATH": _launcher.import_path()},  # the download needs the proxy and TLS settings
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        check=False,
+    )
+    if installer.returncode != 0:
+        reason = installer.stderr.decode(errors="replace").strip() or f"exit code {installer.returncode}"
+        raise UnavailableError(f"cannot install {package} from conda-forge: {reason}")

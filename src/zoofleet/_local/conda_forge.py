@@ -58,5 +58,5 @@ def _install(package: str, folder: Path) -> None:
         check=False,
     )
     if installer.returncode != 0:
-        reason = installer.stderr.decode(errors="replace").strip() or f"exit code {installer.returncode}"
+        reason = installer.stderr.decode(errors="replace").strip() or _launcher.describe_exit(installer.returncode)
         raise UnavailableError(f"cannot install {package} from conda-forge: {reason}")

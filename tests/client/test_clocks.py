@@ -24,7 +24,7 @@ def placed(times, duration, *, is_compared=True, warn=lambda _: None):
         own = vision_pb2.Placement(frame_count=50, duration_seconds=duration, is_named=True, stated_time={})
         own.stated_time.seconds = time or 0
         own = vision_pb2.Placement() if time is None else own
-        found.append(timeline.place(f"{number}.mp4", own, is_compared=is_compared))
+        found.append(timeline.place(f"{number}.mp4", own, own if is_compared else None))
     return [each for each in found if each.frame_count]
 
 

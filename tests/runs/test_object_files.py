@@ -220,7 +220,8 @@ def test_the_file_follows_the_results_in_its_folder(client):
     record("b.mp4", range(10), red=())
     for name in "ab":
         command(f"video {name}.mp4 -m {DETECTOR} --track --no-annotate")
-    assert rows_of("out/objects.csv", "video", "track_id") == [("a", "1"), ("b", "")]
+    assert rows_of("out/objects.csv", "video", "track_id", "best_video") == [("a", "1", "a.mp4"), ("b", "", "")]
+    assert read_objects("out").best_video[0] == "a.mp4"
     Path("out/objects.csv").write_text("my notes")
     ended = command(f"submit a.mp4 -m {DETECTOR} --track")
     assert "the objects leave out a.jsonl" in ended.err and Path("out/objects.backup.csv").read_text() == "my notes"

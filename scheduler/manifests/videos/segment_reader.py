@@ -246,7 +246,7 @@ class VideoReader(ManifestReader):
             listed = dropwhile(lambda row: video_name(row.item_id) != name, listed)
         skipped, cursor = self._place()
         rows = self._selection.select(listed, skipped, keep_first=bool(last))
-        timeline = RecordingTimeline(self._recording, self.choices.warn)
+        timeline = RecordingTimeline(self._recording, self.choices.warn, marks_ends=self._level >= FLAWED_FOOTAGE)
         pairs = _with_following(rows) if self._recording.joined else ((row, None) for row in rows)
         previous: _Video | None = None
         while (pair := await self._next_row(pairs)) is not None:
@@ -333,10 +333,8 @@ class VideoReader(ManifestReader):
                 if (overlap := timeline.overlap(name, own)) and self._level >= FLAWED_FOOTAGE:
                     asked = vision_pb2.CutVideoRequest(previous=previous.request, overlap_seconds=overlap)
                     compared, _ = await self._described(video, asked)
-            is_compared = compared is not None and compared.frame_count > 0
-            placement = timeline.place(name, compared if compared and is_compared else own, is_compared=is_compared)
-            placement.ends_recording = self._level >= FLAWED_FOOTAGE and timeline.is_end(name, placement, following)
-            request.placement.CopyFrom(placement)
+            compared = compared if compared and compared.frame_count else None
+            request.placement.CopyFrom(timeline.place(name, own, compared, following))
         if video.error is None and (workers := self._workers()):
             with suppress(WorkerNotFoundError):
                 video.call = self._call(workers, request)

@@ -428,7 +428,8 @@ def video_frames(
 ) -> Iterator[FrameResults]:
     """Return a video job's frames like `Client.read_video_results`, but without warning if the job is incomplete."""
     with _thread.calling():
-        return _iterate(client._client._read_frames(name, follow=follow, downloads=downloads))
+        batches = _iterate(client._client._read_frames(name, follow=follow, downloads=downloads))
+    return (frame for frames in batches for frame in frames)  # batches save two thread switches per frame
 
 
 def tracking_tasks(client: Client, name: str) -> list[vision_pb2.Task]:

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterab
 from contextlib import aclosing, asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from functools import cache
+from itertools import islice
 from typing import Any, Final, Literal
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -72,6 +73,9 @@ from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc, vision_pb2
 
 _FEW_ITEMS: Final = 8
 """Uploads of at most this many items start without waiting to learn whether the server accepts batches."""
+
+_FRAME_BATCH: Final = 32
+"""Maximum frames that are decoded at once, unless they have label maps or flows, which are large."""
 
 _OUTPUT_PAUSE: Final = 0.5
 """Seconds between polls for whether a job's output is complete."""
@@ -613,26 +617,30 @@ class JobsCalls(WeightsCalls):
             FailedPreconditionError: the job has no videos; or it tracks objects, for which SciPy must be installed.
             UnavailableError: the server cannot be reached.
         """
-        async with self._checking(name, follow=follow), aclosing(self._read_frames(name, follow=follow)) as frames:
-            async for frame in frames:
-                yield frame
+        async with self._checking(name, follow=follow), aclosing(self._read_frames(name, follow=follow)) as batches:
+            async for frames in batches:
+                for frame in frames:
+                    yield frame
 
     async def _read_frames(
         self, name: str, *, follow: bool, downloads: Downloads | None = None
-    ) -> AsyncGenerator[FrameResults]:
+    ) -> AsyncGenerator[list[FrameResults]]:
         job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=_checked(name)))
         if not any(task.HasField("video") for task in job.tasks):
             raise FailedPreconditionError(f"{name} has no videos; read_results returns its results")
         # Track objects as the job's output does, so that both have the same track ids and counts.
         level = job.feature_level if job.output.uri else LEVEL
         ordered = FramesInOrder(job.tasks, load=downloads.load if downloads else None, level=level)
+        is_dense = any(task.HasField("segment") or task.HasField("estimate_flow") for task in job.tasks)
+        size = 1 if is_dense else _FRAME_BATCH
         async with aclosing(self._read(name, follow=follow, downloads=downloads)) as results:
             async for result in results:
-                for frame in ordered.add(result):
-                    yield frame
+                frames = ordered.add(result)
+                while batch := list(islice(frames, size)):
+                    yield batch
         if follow or Job.from_proto(job).finished:
             for frame in ordered.rest():
-                yield frame
+                yield [frame]
 
     async def get_job_counts(
         self,

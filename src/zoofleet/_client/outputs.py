@@ -153,9 +153,9 @@ def read_objects(uri: str | os.PathLike[str], *, time_zone: str = "UTC") -> pd.D
     """Return the table of `objects.csv` for a stored output: a row per track. Tracks can overstate objects.
 
     A track has its `camera`, `track_id`, `model` and most frequent `category`. It starts in `video` and ends in
-    `last_video`. Its highest `score` is in `best_video`, with the box `x0`, `y0`, `x1`, `y1` in pixels of the upright
-    frame. The columns that end in `_frame` are indices from 0, and those in `_pts` are seconds, both from the start of
-    the respective file. `first_time` and `last_time` are clock times, if known.
+    `last_video`. Its highest `score` is in the file `best_video`, with the box `x0`, `y0`, `x1`, `y1` in pixels of the
+    upright frame. The columns that end in `_frame` are indices from 0, and those in `_pts` are seconds, both from the
+    start of the respective file. `first_time` and `last_time` are clock times, if known.
 
     A video without tracks has a row without a `track_id`. A video that failed, even in part, has a row with an `error`.
 
@@ -196,7 +196,7 @@ def objects_of(reader: OutputReader, tracks: StoredTracks, zone: tzinfo) -> list
     if reader.is_table():
         with reader.snapshot() as snapshot:
             job_times = snapshot.job_times()
-    return object_rows(tracks, zone, cache(reader.is_joined), job_times)
+    return object_rows(tracks, zone, cache(reader.is_joined), reader.video_path, job_times)
 
 
 def require_pandas() -> None:

@@ -141,7 +141,7 @@ class SegmentItems:
         found = (consecutive_warning(*pair, tasks) for pair in pairwise(sorted(names)))
         videos.warnings[:] = islice(filter(None, found), 1)
         videos.warnings.extend(dict.fromkeys(filter(None, (clock_warning(name, self._recording) for name in names))))
-        self._timeline = RecordingTimeline(self._recording, self._warn)
+        self._timeline = RecordingTimeline(self._recording, self._warn, marks_ends=finds_flaws)
         self._errors: dict[str, OSError | ValueError] = {}
         self._last_read: tuple[Path, VideoIndex] | None = None
         self._videos = videos
@@ -223,8 +223,8 @@ class SegmentItems:
         from zoofleet._media.video.repeats import count_repeated, read_edge
 
         if index is None:
-            return self._timeline.place(name, vision_pb2.Placement())
-        own, is_compared = describe(name, index, self._recording), False
+            return self._timeline.place(name, vision_pb2.Placement(), None, following)
+        own, compared = describe(name, index, self._recording), None
         last_read, self._last_read = self._last_read, (self._files[name], index)
         if last_read is not None and (overlap := self._timeline.overlap(name, own)):
             with (
@@ -234,10 +234,8 @@ class SegmentItems:
             ):
                 tail = read_edge(earlier, last_read[1], overlap, at_end=True)
                 count = count_repeated(tail, read_edge(file, index, overlap, at_end=False), index.seconds, overlap)
-                own, is_compared = with_repeated(own, index, count), True
-        placement = self._timeline.place(name, own, is_compared=is_compared)
-        placement.ends_recording = self._finds_flaws and self._timeline.is_end(name, placement, following)
-        return placement
+                compared = with_repeated(own, index, count)
+        return self._timeline.place(name, own, compared, following)
 
     def _warn(self, warning: str) -> None:
         if warning not in self._videos.warnings:

@@ -26,7 +26,7 @@ from zoofleet._outputs.json_blocks import read_blocks
 from zoofleet._outputs.json_lines import JsonLines, counted_again, decode_lines, is_video_file, read_lines, with_times
 from zoofleet._outputs.parquet import Parquet, schema_of, with_events_lost
 from zoofleet._outputs.records import TYPES_KEY, hints_in
-from zoofleet._outputs.region_files import read_joined, read_regions
+from zoofleet._outputs.region_files import read_joined, read_regions, read_video_path
 from zoofleet._outputs.registry import format_of
 from zoofleet._outputs.updates.earlier_outputs import (
     RESULTS_FILE,
@@ -179,6 +179,11 @@ class OutputReader:
             ) is not None:
                 return found
         return None
+
+    def video_path(self, video: str, model: str) -> str:
+        """Return the path of a video in the results of `zoofleet video`, or "" if the output does not record it."""
+        paths = (read_video_path(partial(self._open_in, folder), video, model) for folder in self._region_folders)
+        return next(filter(None, paths), "")
 
     def _list_in(self, folder: str, glob: str) -> list[str]:
         return [name.removeprefix(folder) for name in self._list(folder + glob)]

@@ -20,6 +20,7 @@ from zoofleet._values.result_fields import (
     EVENTS_LOST,
     FIELDS,
     FLAW_FIELDS,
+    GAP_SECONDS,
     OUTCOME_FIELDS,
     RECORDING_FIELDS,
     Field,
@@ -132,7 +133,7 @@ def schema_of(record_spec: RecordSpec) -> Any:
     own += [_column(each) for each in OUTCOME_FIELDS if each.key in possible]
     if record_spec.level >= FLAWED_FOOTAGE and record_spec.of_frames:
         taken = {*(each.name for each in own), *passed_through(record_spec)}
-        own += [_column(each) for each in (RECORDING_FIELDS[-1], *FLAW_FIELDS) if each.key not in taken]
+        own += [_column(each) for each in (GAP_SECONDS, *FLAW_FIELDS) if each.key not in taken]
     return pa.schema([*own, *((key, column.arrow_type()) for key, column in passed_through(record_spec).items())])
 
 

@@ -10,7 +10,7 @@ import hashlib
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from zoofleet._media.own_outputs import REGIONS_PREFIX
 from zoofleet._outputs.delta.log_copy import Lister, Opener
@@ -19,13 +19,15 @@ from zoofleet.errors import NotFoundError, PermissionDeniedError
 from zoofleet.v1 import vision_pb2
 
 _MAX_BYTES: Final = 1 << 20
+_UNREADABLE: Final = (NotFoundError, PermissionDeniedError, ValueError, KeyError, TypeError)
 
 
-def region_files(tasks: Iterable[vision_pb2.Task], video: str = "") -> Iterator[tuple[str, bytes]]:
+def region_files(tasks: Iterable[vision_pb2.Task], video: str = "", path: str = "") -> Iterator[tuple[str, bytes]]:
     """Yield (file name, JSON content) for a hidden file that lists a task's lines and zones, for each task that tracks.
 
     The file's name is derived from the task's digest. The records of `zoofleet video` have no digest, so that command
-    passes `video`, and the name is derived from it and the model's name instead.
+    passes `video`, and the name is derived from it and the model's name instead. If `video` is only the stem of a local
+    file, `path` is that file's path.
     """
     for task in tasks:
         if task.video.track:
@@ -33,6 +35,7 @@ def region_files(tasks: Iterable[vision_pb2.Task], video: str = "") -> Iterator[
                 "lines": [each.name for each in task.video.lines],
                 "zones": [each.name for each in task.video.zones],
                 "joined": task.video.recording.joined,
+                **({"path": path} if path else {}),
             }
             key = f"{video} {task.model_name or task.model}" if video else task_digest(task)
             yield _name(key), json.dumps(names).encode()
@@ -44,11 +47,17 @@ def read_regions(opener: Opener, digest: str, video: str = "", model: str = "") 
     The task is identified by its `digest` or, if that is empty, by `video` and `model`. The result is empty if the file
     is missing or unreadable.
     """
-    with suppress(NotFoundError, PermissionDeniedError, ValueError, KeyError, TypeError):
-        with opener(_name(digest or f"{video} {model}")) as file:
-            names = json.loads(file.read(_MAX_BYTES))
+    with suppress(*_UNREADABLE):
+        names = _read(opener, _name(digest or f"{video} {model}"))
         return [(str(name), kind == "zones") for kind in ("lines", "zones") for name in names[kind]]
     return ()
+
+
+def read_video_path(opener: Opener, video: str, model: str) -> str:
+    """Return the path of the file whose results `zoofleet video` has stored as `video`, or "" if it is not recorded."""
+    with suppress(*_UNREADABLE):
+        return str(_read(opener, _name(f"{video} {model}"))["path"])
+    return ""
 
 
 def read_joined(opener: Opener, lister: Lister, digest: str) -> bool | None:
@@ -56,11 +65,15 @@ def read_joined(opener: Opener, lister: Lister, digest: str) -> bool | None:
 
     COCO parts have no digests. Their folder belongs to one task, so an empty `digest` selects the only file.
     """
-    with suppress(NotFoundError, PermissionDeniedError, ValueError, KeyError, TypeError):
+    with suppress(*_UNREADABLE):
         (name,) = [_name(digest)] if digest else lister(f"{REGIONS_PREFIX}*.json")
-        with opener(name) as file:
-            return bool(json.loads(file.read(_MAX_BYTES))["joined"])
+        return bool(_read(opener, name)["joined"])
     return None
+
+
+def _read(opener: Opener, name: str) -> Any:
+    with opener(name) as file:
+        return json.loads(file.read(_MAX_BYTES))
 
 
 def _name(key: str) -> str:

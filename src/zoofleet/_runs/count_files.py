@@ -20,7 +20,7 @@ from zoofleet._media.own_outputs import CHECKSUMS_SUFFIX
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.count_tables import event_rows, write_csv
 from zoofleet._outputs.json_lines import counted_again, file_records, is_video_file
-from zoofleet._outputs.region_files import read_joined, read_regions
+from zoofleet._outputs.region_files import read_joined, read_regions, read_video_path
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE, VIDEOS_FOLDER
 from zoofleet._outputs.updates.written_files import WrittenFiles
 from zoofleet._portable import shell_word
@@ -78,7 +78,8 @@ def folder_tables(folder: Path, zone: str) -> Tables:
         return open_local(str(folder / name))
 
     records = (record for name in _counted_files(folder) for record in file_records(folder / name))
-    objects = partial(object_rows, is_joined=partial(read_joined, opener, lambda _: ()))
+    is_joined = partial(read_joined, opener, lambda _: ())
+    objects = partial(object_rows, is_joined=is_joined, video_path=partial(read_video_path, opener))
     return _tables(str(folder), records, partial(read_regions, opener), objects, zone)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, tzinfo
 from functools import cache
 from pathlib import PurePosixPath
@@ -33,21 +33,26 @@ _FLOATS: Final = ("first_pts", "last_pts", "best_pts", "score", "x0", "y0", "x1"
 
 
 def object_rows(
-    tracks: StoredTracks, zone: tzinfo, is_joined: IsJoined, job_times: Mapping[str, int] | None = None
+    tracks: StoredTracks,
+    zone: tzinfo,
+    is_joined: IsJoined,
+    video_path: Callable[[str, str], str] = lambda *_: "",
+    job_times: Mapping[str, int] | None = None,
 ) -> list[_Row]:
     """Return the rows, sorted by camera, video and first frame, with times in `zone`. Empty if no task tracks.
 
+    `video_path` returns the path for a video's name and model in the results of `zoofleet video`, if it is known.
     `job_times` has the creation time of each job of a Delta table, and is None for other outputs.
 
     Raises:
         FailedPreconditionError: several jobs have tracked the same footage, and their order is unknown.
     """
     files = _without_trials(tracks.files())
-    recounts = Recounts(files, job_times)
+    recounts, video_path = Recounts(files, job_times), cache(video_path)
     rows, replaced = [], set()
     for track_id, chain in chains(files, is_joined):
         if rest := [each for each in chain if not recounts.has(*each)]:
-            rows.append(_track_row(track_id, rest, zone))
+            rows.append(_track_row(track_id, rest, zone, video_path))
         else:
             replaced.add(_category(chain))
     if lost := replaced.difference(row["category"] for row in rows):
@@ -92,9 +97,10 @@ def _category(chain: Chain) -> str:
     return most_frequent(sum((part.categories for _, part in chain), Counter[str]()))
 
 
-def _track_row(track_id: int, chain: Chain, zone: tzinfo) -> _Row:
+def _track_row(track_id: int, chain: Chain, zone: tzinfo, video_path: Callable[[str, str], str]) -> _Row:
     (first_file, first), (last_file, last) = chain[0], chain[-1]
     best_file, best = max(chain, key=lambda each: each[1].score)
+    path = "" if best_file.origin.task_digest else video_path(best_file.video, best_file.origin.model)
     return _row(first_file) | {
         "track_id": track_id,
         "category": _category(chain),
@@ -105,7 +111,7 @@ def _track_row(track_id: int, chain: Chain, zone: tzinfo) -> _Row:
         "last_frame": last.last.frame,
         "last_pts": last.last.pts,
         "last_time": _clock_time(last_file, last.last, zone),
-        "best_video": best_file.video,
+        "best_video": path or best_file.video,
         "best_frame": best.best.frame,
         "best_pts": best.best.pts,
         "score": best.score,

@@ -119,7 +119,8 @@ def check_recording(job: jobs_pb2.Job, *, skips_done: bool = False) -> None:
         raise InvalidArgumentError("start_time is the start of one recording, so it requires joined", "start_time")
     if options.joined and (skips_done or job.skip_done):
         raise InvalidArgumentError(
-            "one recording needs all of its files, so skip_done is not accepted; to analyze a part, use since and until"
+            "one recording needs all of its files, so --skip-done (skip_done) is not accepted; to analyze a part, use "
+            "--since and --until"
         )
     if first.HasField("recording") and any(column.name.lower() == "time" for column in job.columns):
         raise InvalidArgumentError("the frames of a recording have a time, so a column of that name is not accepted")

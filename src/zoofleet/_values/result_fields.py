@@ -236,7 +236,8 @@ FRAME_FIELDS: Final = (
 )
 """The record fields that identify a video frame. A frame's record has these instead of `item`."""
 
-RECORDING_FIELDS: Final = (Field("time", "timestamp"), Field("camera", "string"), Field("gap_seconds", "float64"))
+GAP_SECONDS: Final = Field("gap_seconds", "float64")
+RECORDING_FIELDS: Final = (Field("time", "timestamp"), Field("camera", "string"), GAP_SECONDS)
 """The extra record fields of frames in a job with a `Recording`.
 
 Their names are not reserved, so other jobs may have pass-through columns with the same names.
@@ -283,15 +284,8 @@ OBJECT_ARRAYS: Final = {each.key: each.array for each in ANSWER_FIELDS if each.a
 """The descriptions of the optional per-object arrays of `Detections`, such as `keypoints`, by record key."""
 
 RESERVED_KEYS: Final = frozenset(FIELDS).union(
-    (
-        "results",
-        "files",
-        "annotated",
-        "annotation_error",
-        "manifest",
-        "image_id",
-        NEEDED_RATE,
-    ),  # in `--out` folders and COCO
+    ("results", "files", "annotated", "annotation_error", "manifest", "image_id"),  # in `--out` folders and COCO
+    (NEEDED_RATE,),
     (each.key for each in (EVENTS_LOST, *FLAW_FIELDS)),
     ("_checkpoint", "_key", "_job", "_job_time", "_manifest", "_types"),
 )

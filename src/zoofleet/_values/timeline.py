@@ -54,12 +54,19 @@ class RecordingTimeline:
         options: the recording's options.
         warn: called with each warning.
         previous: the placement of the file that the first file continues, if any.
+        marks_ends: whether each camera's last file gets `ends_recording`, because no later job can continue it.
     """
 
     def __init__(
-        self, options: vision_pb2.Recording, warn: Callable[[str], None], previous: Placement | None = None
+        self,
+        options: vision_pb2.Recording,
+        warn: Callable[[str], None],
+        previous: Placement | None = None,
+        *,
+        marks_ends: bool = False,
     ) -> None:
         self._options = options
+        self._marks_ends = marks_ends
         self._warn = warn
         self._previous = previous
         self._camera: str | None = None
@@ -80,24 +87,27 @@ class RecordingTimeline:
             overlap = max(overlap, _MIN_OVERLAP)
         return overlap if step > 0 and _MIN_OVERLAP <= overlap <= _MAX_OVERLAP else 0.0
 
-    def place(self, name: str, own: Placement, *, is_compared: bool = False) -> Placement:
+    def place(
+        self, name: str, own: Placement, compared: Placement | None = None, following: str | None = None
+    ) -> Placement:
         """Return the placement of the next file.
 
         Args:
             name: the file's name.
             own: its own properties, from `describe`; empty if it is unreadable.
-            is_compared: whether `own` has the frames that repeat the previous file, from `with_repeated`. If not, they
-                are estimated.
+            compared: `own` with the frames that repeat the previous file, from `with_repeated`. If None, they are
+                estimated.
+            following: the name of the job's next file, or None if it has no more.
 
         Raises:
             InvalidArgumentError: the file cannot be one recording with the previous files.
         """
-        previous, overlap = self._before(name), self.overlap(name, own)
+        previous, overlap, own = self._before(name), self.overlap(name, own), compared or own
         if previous is not None:
             _check_clock(name, own, previous)
             if warning := cameras_warning(self._name, name, self._options):
                 self._warn(warning)
-            if overlap and not is_compared:
+            if overlap and compared is None:
                 self._warn(
                     f"{name} may repeat {overlap:.1f} s of the previous file, which is unavailable for comparison"
                 )
@@ -109,6 +119,7 @@ class RecordingTimeline:
         placed = _place(own, previous, self._options, has_other_frames=bool(overlap) and not own.repeated_frame_count)
         if warning := _drift_warning(name, placed, self._options):
             self._warn(warning)
+        placed.ends_recording = self._marks_ends and self._is_end(name, placed, following)
         self.follow(name, placed)
         return placed
 
@@ -120,11 +131,8 @@ class RecordingTimeline:
         self.follow(name, placed)
         return placed
 
-    def is_end(self, name: str, placement: Placement, following: str | None) -> bool:
-        """Return whether no file after this one has footage of its camera in the time range.
-
-        `following` is the name of the job's next file, or None if it has no more.
-        """
+    def _is_end(self, name: str, placement: Placement, following: str | None) -> bool:
+        """Return whether no file after this one has footage of its camera in the time range."""
         layout = self._options.layout
         if following is None or camera_of(following, layout) != camera_of(name, layout):
             return True
@@ -241,7 +249,7 @@ def _place(
     placed = Placement()
     placed.CopyFrom(own if own.frame_count or previous is None else previous)
     placed.frame_count, placed.repeated_frame_count = own.frame_count, own.repeated_frame_count
-    placed.repeated_seconds, placed.ends_recording = 0.0, False
+    placed.repeated_seconds = 0.0
     expected = unix_time(options, "start_time")
     if previous is not None:
         placed.earlier_frame_count = previous.earlier_frame_count + previous.frame_count

@@ -185,11 +185,13 @@ def cameras_warning(earlier: str, later: str, options: vision_pb2.Recording) -> 
     They seem so if they differ in a channel number or in a word before their times. Other numbers are often counters.
     """
     cameras = set()
-    for path in (_path(earlier).lower(), _path(later).lower()):
-        if options.layout or not (times := [*_DATE_TIME.finditer(path.upper()), *_UNIX_TIME.finditer(path)]):
+    for path in (_path(earlier), _path(later)):
+        if options.layout or not (times := [*_DATE_TIME.finditer(path), *_UNIX_TIME.finditer(path)]):
             return ""
-        words = _WORD.findall(path[: max(each.start() for each in times)])
-        cameras.add((*_CAMERA_NUMBER.findall(path), *(word for word in words if not _CALENDAR_WORD.fullmatch(word))))
+        words = _WORD.findall(path[: max(each.start() for each in times)].lower())
+        cameras.add(
+            (*_CAMERA_NUMBER.findall(path.lower()), *(word for word in words if not _CALENDAR_WORD.fullmatch(word)))
+        )
     if len(cameras) == 1:
         return ""
     return (

@@ -23,7 +23,7 @@ from zoofleet._outputs.region_files import region_files
 from zoofleet._outputs.updates.merged_results import FileNames
 from zoofleet._outputs.updates.result_file import ResultFile
 from zoofleet._outputs.updates.unfinished import Unfinished
-from zoofleet._portable import legal_name
+from zoofleet._portable import legal_name, slashed
 from zoofleet._runs.report import Report
 from zoofleet._terminal.console import notice
 from zoofleet._values.video import FrameResults
@@ -48,16 +48,18 @@ class SourceNames:
         unique: the name with a hash of the location, used if another source's results already have the short name.
         source: the `source` field of the records, which shows what URI a result file belongs to. None for local files
             and standard input.
+        path: the path of a local file, as the user gave it. Empty for other sources.
     """
 
     short: str
     unique: str
     source: str | None = None
+    path: str = ""
 
     @classmethod
     def of_file(cls, path: Path) -> SourceNames:
         """Return the output file names for a local video file."""
-        return cls(path.stem, _unique(path.stem, str(path.absolute())))
+        return cls(path.stem, _unique(path.stem, str(path.absolute())), path=slashed(path))
 
     @classmethod
     def of_uri(cls, uri: str) -> SourceNames:
@@ -143,7 +145,7 @@ class FrameWriter:
         self.folder, self.path, self.written = folder, self._results.path, self._results.written
         self.picture = self.path.with_suffix(".mp4")
         self._source = {"source": names.source} if names.source else {}
-        self._live = live
+        self._live, self._video_path = live, names.path
         self._on_written: OnWritten = lambda *_: None
         self._subfolder = f"{self.path.stem}-frames"
         self._has_begun = False
@@ -152,7 +154,8 @@ class FrameWriter:
 
     def prepare(self, tracking: Sequence[vision_pb2.Task], on_written: OnWritten) -> None:
         """Set the resolved tasks that track, and the function that receives each frame that is written."""
-        self._region_files, self._on_written = dict(region_files(tracking, self.path.stem)), on_written
+        self._region_files = dict(region_files(tracking, self.path.stem, self._video_path))
+        self._on_written = on_written
 
     def write(self, frame: FrameResults) -> None:
         """Write a frame's results.

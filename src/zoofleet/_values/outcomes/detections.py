@@ -61,8 +61,8 @@ class Detections(Viewable):
         reused: whether `motion_gating` skipped the model for this frame, so that the objects are copied from an earlier
             frame.
         needed_frames_per_second: if the objects so far move too far between analyzed frames to be tracked, a frame rate
-            at which they could be. Otherwise 0. A video's last result has the verdict for all of it. It is not stored
-            in outputs.
+            at which they could be. Otherwise 0. A video's last result has the verdict for all of it. Only a local
+            `results.jsonl` stores it.
         has_masks: whether the model returns masks, even if it found no objects. Without objects, it is False if the
             worker is older than 0.9.
     """

@@ -61,7 +61,8 @@ class Indexing:
         self._step = ranges_pb2.RangeStep()
         self._divided: list[SpanFile] = []
         previous = self._state.placement if self._state.HasField("placement") else None
-        self._timeline = RecordingTimeline(self._options, self._warn, previous)
+        marks_ends = request.job.feature_level >= FLAWED_FOOTAGE and not self._has_checkpoints
+        self._timeline = RecordingTimeline(self._options, self._warn, previous, marks_ends=marks_ends)
 
     async def run(self) -> ranges_pb2.RangeStep:
         """Return a step with the new ranges.
@@ -125,7 +126,11 @@ class Indexing:
         self._warn(clock_warning(item.item_id, self._options))
         if isinstance(index, ZoofleetError):
             raise_if_retryable(self._request, vision_pb2.Result(error=to_status(index)))
-            placement = self._timeline.place(item.item_id, Placement()) if self._options.joined else Placement()
+            placement = (
+                self._timeline.place(item.item_id, Placement(), None, following)
+                if self._options.joined
+                else Placement()
+            )
             self._add_failed(item, placement, index)
         else:
             placement = await self._place(item, index, following)
@@ -146,10 +151,7 @@ class Indexing:
                 compared = await self._files.compare(state.item, item, index, own, overlap)
             except ZoofleetError as error:
                 raise_if_retryable(self._request, vision_pb2.Result(error=to_status(error)))
-        placement = timeline.place(name, compared or own, is_compared=compared is not None)
-        if self._request.job.feature_level >= FLAWED_FOOTAGE and not self._has_checkpoints:
-            placement.ends_recording = timeline.is_end(name, placement, following)
-        return placement
+        return timeline.place(name, own, compared, following)
 
     def _divide(self, item: vision_pb2.Item, index: VideoIndex, placement: Placement) -> None:
         try:

@@ -207,3 +207,21 @@ def test_each_unfinished_video_gets_one_error_per_task(redis_server, tmp_path, w
             errors = [(each.frame.index, each.error.code) for each in own if each.HasField("error")]
             assert errors == [(frame, code_pb2.CANCELLED) for frame in missing[:1]]
     assert {each.item_id for each, _ in results if each.HasField("error")} >= {"long", "later"}
+
+
+def test_a_cancelled_recording_names_the_videos_that_did_not_run(redis_server, tmp_path):
+    cluster = Cluster(redis_server.url, tmp_path / "cluster.log")
+    recording = {"joined": True, "layout": "{camera}_%Y%m%d%H%M%S"}
+    task = {"model": CLASSIFYING.model, "video": {"frame_step": 10, "recording": recording}}
+    later, long, short = "b_20270301080000.mkv", "a_20270301090000.mkv", "a_20270301080000.mkv"
+    counts = {later: 600, long: 6000, short: 30}  # the reverse of the order in which they run
+    items = [chunks(name, video("matroska", "libx264", options=FAST, count=count)) for name, count in counts.items()]
+    with closing(cluster):
+        cluster.start_scheduler("--manifest-window", "2")
+        cluster.start_worker()
+        jobs = stub(cluster.address)
+        name = create(jobs, jobs_pb2.Job(tasks=[task]), *items).name
+        with closing(read(jobs, name)) as reader:
+            next(result for result, _ in reader if result.item_id == long)
+        jobs.CancelJob(jobs_pb2.CancelJobRequest(name=name))
+        assert {each.item_id for each, _ in read(jobs, name) if each.HasField("error")} == {long, later}

@@ -323,14 +323,13 @@ def built_tree(revision: str) -> Path:
 def measure(clusters: dict[str, Cluster], row: str, counts: dict[str, int], rounds: int) -> None:
     """Print each cluster's medians. The start of the command, as in a job of one image, does not count."""
     runs: dict[str, list[Costs]] = defaultdict(list)
-    starts = {}
-    for name, cluster in clusters.items():
+    for cluster in clusters.values():
         cluster.submit(row, "warm-up", counts["warm-up"])
-        starts[name] = cluster.submit(row, "start", 1)["command"]
     for _ in range(rounds):
         for name, cluster in clusters.items():
+            start = cluster.submit(row, "start", 1)["command"]
             costs = cluster.submit(row, "all", counts["all"])
-            runs[name].append(costs | {"command": np.maximum(costs["command"] - starts[name], 0)})
+            runs[name].append(costs | {"command": np.maximum(costs["command"] - start, 0)})
     count = results_of(row, counts["all"])
     for name, found in runs.items():
         cpu, gil = np.median([[costs[role] for role in ROLES] for costs in found], axis=0).T / count * 1e6

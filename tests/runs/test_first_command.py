@@ -9,7 +9,7 @@ import onnx
 import pytest
 from tests.support import colored_photos
 from tests.support import onnx_graphs as graphs
-from tests.support.onnx_text import graph, rows
+from tests.support.onnx_text import KERNEL, graph, rows
 from tests.support.runs import DETECTOR, command, save_image, save_video
 
 from zoofleet import OnnxRecipe, Preprocessing, read_output
@@ -66,6 +66,88 @@ def test_yolox_runs_at_once_and_every_run_says_what_was_assumed(classes, name, n
         assert "Ultralytics uses" not in done.err
     (record,) = read_output("out").to_pylist()
     assert record["categories"] == [name] and record["boxes"] == [[5, 5, 20, 20]]
+
+
+def save_head(further="", outputs="float[1, 6, 84] y", last="y = Identity(joined)", **constants):
+    """Save YOLOv8's head, which finds label 1 in every image. `further` computes its `extra` values."""
+    body = f"""
+        m = ReduceMean<keepdims = 0>(x) none = Mul(m, zero) boxes = Add(found, none) logits = Add(scores, none)
+        sigmoids = Sigmoid(logits) {further} joined = Concat<axis = 1>(boxes, sigmoids{", extra" * bool(further)})
+        {last}
+    """
+    found, scores = rows((84, 4), [32, 32, 16, 16]), rows((84, 2), [-9, 9], fill=-9)
+    data = graph(outputs, body, zero=0, found=found.swapaxes(1, 2), scores=scores.swapaxes(1, 2), **constants)
+    Path("head.onnx").write_bytes(data)
+
+
+@pytest.mark.parametrize(
+    ("head", "key"),
+    [
+        ({"outputs": "float[1, 84, 6] y", "last": "y = Transpose<perm = [0, 2, 1]>(joined)"}, "boxes"),
+        (
+            {
+                "further": "p = Add(points, none) s = Constant<value_ints = [1, -1, 84]>() extra = Reshape(p, s)",
+                "outputs": "float[1, 12, 84] y",
+                "points": np.full((1, 3, 2, 84), 32),
+            },
+            "keypoints",
+        ),
+        (
+            {
+                "further": "extra = Add(factors, none) masks = Add(prototypes, none)",
+                "outputs": "float[1, 7, 84] y, float[1, 1, 16, 16] masks",
+                "factors": np.ones((1, 1, 84)),
+                "prototypes": np.ones((1, 1, 16, 16)),
+            },
+            "masks",
+        ),
+    ],
+    ids=["transposed", "poses", "masks"],
+)
+def test_heads_without_metadata_run_at_once(head, key):
+    save_head(**head)
+    Path("a.png").write_bytes(graphs.picture((64, 64)))
+    done = command("submit a.png -m head.onnx")
+    assert done.code == 0 and ("--keypoint-shape 3,2" in done.err) == (key == "keypoints")
+    (record,) = read_output("out").to_pylist()
+    assert (record["labels"], record["boxes"], len(record[key])) == ([1], [[24, 24, 40, 40]], 1)
+
+
+def test_rotated_boxes_without_metadata_give_tensors():
+    save_head("extra = Add(angles, none)", "float[1, 7, 84] y", angles=np.ones((1, 1, 84)))
+    save_images(1)
+    done = command("submit in -m head.onnx")
+    assert done.code == 0 and "rotated boxes are returned only as tensors" in done.err
+
+
+YOLOV7 = """
+    most = ReduceMax<keepdims = 0>(x) bright = Mul(scores, most) count = Constant<value_ints = [9]>()
+    kept = NonMaxSuppression(boxes, bright, count, half, half) last = Constant<value_int = 2>()
+    places = Gather<axis = 1>(kept, last) y = Gather(found, places)
+"""
+
+
+def test_the_rows_of_yolov7_need_only_their_classes(client):
+    found = [[0, 8, 16, 24, 32, 1, 0.75]]
+    data = graph("float[Q, 7] y", YOLOV7, boxes=[[[0, 0, 9, 9]]], scores=[[[1]]], half=[0.5], found=found)
+    Path("v7.onnx").write_bytes(data)
+    Path("FILE").write_text("cat\ndog\n")
+    Path("a.png").write_bytes(graphs.picture((64, 64), "white"))
+    _, notes = colored_photos.submit("a.png", "-m", "v7.onnx", code=1)
+    (line,) = re.findall(r"(?m)^  zoofleet (.*)$", notes)
+    assert line == "models add onnx_detector@v7 v7.onnx --categories FILE" and command(line).code == 0
+    dog, nothing = (client.detect(each, model="onnx_detector@v7") for each in ("a.png", graphs.picture((64, 64))))
+    assert (dog.categories, dog.scores.tolist(), dog.boxes.tolist()) == (("dog",), [0.75], [[8, 16, 24, 32]])
+    assert not len(nothing)
+
+
+def test_the_command_for_a_model_of_depths_works():
+    Path("depth.onnx").write_bytes(graph("float[1, 1, 64, 64] y", "z = Conv(x, w) y = Relu(z)", w=KERNEL))
+    save_images(1)
+    _, notes = colored_photos.submit("in", "-m", "depth.onnx", code=1)
+    (line,) = re.findall(r"(?m)^  zoofleet (.*)$", notes)
+    assert command(line.replace("MEAN", "0").replace("STD", "1")).code == 0
+    assert "tensor y [1, 64, 64]" in command("submit in -m onnx_tensors@depth").err
 
 
 @pytest.mark.parametrize("out", ["out", "file://{}/table --output-format parquet"])

@@ -41,6 +41,7 @@ class Ending:
         classes: the number of possible labels. 0 if unknown.
         is_quantized: whether all of its values share one integer scale.
         has_dynamic_rows: whether its first axis is dynamic, although the batch size is fixed.
+        has_scores_last: whether it has a row of a box and scores for each anchor, without an objectness.
     """
 
     values: str = ""
@@ -48,6 +49,7 @@ class Ending:
     classes: int = 0
     is_quantized: bool = False
     has_dynamic_rows: bool = False
+    has_scores_last: bool = False
 
 
 class Adaptation:
@@ -208,7 +210,15 @@ class Adaptation:
         if (output.shape[1] == 4 + classes + extras and not is_yolox) or output.shape[2] != 5 + classes + extras:
             if is_yolox:
                 raise self._refusal(f"{classes} categories need (N, A, {5 + classes + extras})")
+            if self._ending(name).has_scores_last and output.shape[1] != output.shape[2] == 4 + classes + extras:
+                add.outputs[name] = add("Transpose", name, perm=[0, 2, 1])
             return
+        self._with_objectness(name, extras)
+
+    def _with_objectness(self, name: str, extras: int) -> None:
+        """Convert rows (N, A, 5 + C + E) to YOLOv8's output."""
+        output, classes, add = self._outputs[name], len(self.config.categories), self.steps
+        is_yolox = self._recipe.outputs == "yolox"
         if self._report["has_nms"] or (classes == 1 and output[..., 5].eq(0).all()):
             raise self._refusal("its rows have labels or have passed NMS; for corners, score and label, use yolo-final")
         columns = add("Transpose", self._floats(name), perm=[0, 2, 1])  # (N, 5 + C + E, A)
@@ -251,6 +261,12 @@ class Adaptation:
             columns = [add("Unsqueeze", self._floats(name), axes=[2]) for name in _SEPARATE_ROWS[1:]]
             add.outputs["boxes"] = add("Concat", self._floats("boxes"), *columns, axis=2)
             self._read_as("yolo-final", "boxes")
+        elif self._report["has_nms"] and [each.shape[1:] for each in outputs.values()] == [(7,)]:
+            (name,) = outputs  # YOLOv7's rows: the image's index, corners, label and score
+            if self._report["shape"][0] > 1:
+                raise self._refusal("its rows are of several images; export the model with a batch size of 1")
+            rows = add.take(self._floats(name), [1, 2, 3, 4, 6, 5], axis=1)
+            add.outputs[name], self.is_single = add("Unsqueeze", rows, axes=[0]), True
         elif not (self._report["has_nms"] or self._report["has_top_k"]):
             self._read_as("yolo-rows")
             self.notes.append("the graph does not select among its rows, so NMS is applied to them")

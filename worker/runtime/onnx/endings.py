@@ -51,6 +51,7 @@ def endings_of(model: onnx.ModelProto) -> dict[str, dict[str, Any]]:
             "values": walk.ending(value.name) if is_float else "labels",
             "channel_axis": walk.channel_axis(value.name),
             "is_quantized": any(node.op_type == "DequantizeLinear" for node in chain),
+            "has_scores_last": walk.is_transposed_head(value.name),
             "has_dynamic_rows": isinstance(rows, str) and is_other_axis and (selects or bool(_shape(value))),
         }
         if found[value.name]["values"] == "labels" and chain:
@@ -114,6 +115,12 @@ class _Walk:
         node = self._producers.get(name, onnx.NodeProto())
         terms = [self._producers[each].op_type for each in node.input if each in self._producers]
         return node.op_type == "Add" and terms == ["Exp"]
+
+    def is_transposed_head(self, name: str) -> bool:
+        """Return whether a tensor transposes a concatenation whose second part is a sigmoid, like YOLOv8's head."""
+        *moves, last = list(self.chain(name)) or [onnx.NodeProto()]
+        is_head = last.op_type == "Concat" and len(last.input) > 1 and self.ending(last.input[1]) == "sigmoid"
+        return is_head and [each.op_type for each in moves if each.op_type != "Cast"] == ["Transpose"]
 
     def channel_axis(self, name: str) -> int:
         """Return where the channels of the last convolution, or of the image, lie in a 4-D tensor. 0 if unknown."""

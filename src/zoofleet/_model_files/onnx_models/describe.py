@@ -225,13 +225,14 @@ def _json(name: str, path: Path | None) -> dict[str, Any]:
 def _completed(model: ModelName, graph: Graph, found: Description, given: Description) -> Description:
     """Override the settings `found` in a model's files with the options `given` by the user, and return the result."""
     overridden = {*given.preprocessing.given(), *["outputs"] * bool(given.recipe.outputs)}
+    overridden |= {"keypoint_shape"} if given.recipe.keypoint_shape else set()
     overridden |= {"mean", "std"} if graph.takes_bytes else set()
     overridden |= {"outputs"} if model.info.task == "tensors" else set()
     if given.labels.names and "categories" in found.assumed:
         found, overridden = replace(found, labels=Labels()), {*overridden, "categories"}
     if model.info.task == "tensors":  # onnx_tensors accepts any model, and returns its raw outputs
         recipe = OnnxRecipe("tensors", license=found.recipe.license)
-        doubts = {name: why for name, why in found.doubts.items() if name != "categories"}
+        doubts = {name: why for name, why in found.doubts.items() if name not in ("categories", "keypoint_shape")}
         found = replace(found, recipe=recipe, labels=Labels(), doubts=doubts)
     elif found.recipe.outputs == "tensors":
         raise InvalidWeightsError(f"{found.doubts['outputs']}; add it as onnx_tensors@{model.weights}")

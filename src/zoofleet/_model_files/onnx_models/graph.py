@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from zoofleet._model_files.onnx_models.heads import Head, read_head
 from zoofleet._model_files.onnx_models.stem import Stem, read_stem
 from zoofleet.errors import FailedPreconditionError, InvalidWeightsError
 
@@ -36,9 +37,8 @@ class Graph:
         takes_bytes: whether the image input has an integer type (uint8 or int32).
         outputs: the shapes of its outputs, by name.
         normalized: the names of the tensors that a Softmax or Sigmoid node produces.
-        ending_in_scores: the names of the tensors that concatenate one other tensor and the result of a Sigmoid node,
-            and of their casts.
         stem: the nodes up to its first convolution.
+        head: the nodes before its first output.
     """
 
     path: Path
@@ -47,8 +47,8 @@ class Graph:
     takes_bytes: bool
     outputs: Mapping[str, Shape]
     normalized: frozenset[str]
-    ending_in_scores: frozenset[str]
     stem: Stem
+    head: Head
 
     @property
     def listing(self) -> str:
@@ -99,10 +99,6 @@ def read_graph(path: Path, name: str, neighbor: Callable[[str], Path | None], fo
     image = next((value for value in inputs if len(_shape(value)) == 4), inputs[0])
     if len(shape := _shape(image)) == 4 and shape[3] in (1, 3) and shape[1] not in (1, 3):
         shape = shape[0], shape[3], shape[1], shape[2]
-    sigmoids = {each for node in graph.node if node.op_type == "Sigmoid" for each in node.output}
-    pairs = (node for node in graph.node if node.op_type == "Concat" and len(node.input) == 2)
-    scored = {each for node in pairs if node.input[1] in sigmoids for each in node.output}
-    casts = (node for node in graph.node if node.op_type == "Cast" and not scored.isdisjoint(node.input))
     return Graph(
         path,
         {each.key: each.value for each in model.metadata_props},
@@ -110,8 +106,8 @@ def read_graph(path: Path, name: str, neighbor: Callable[[str], Path | None], fo
         image.type.tensor_type.elem_type in (onnx.TensorProto.UINT8, onnx.TensorProto.INT32),
         {value.name: _shape(value) for value in graph.output},
         frozenset(each for node in graph.node if node.op_type in ("Softmax", "Sigmoid") for each in node.output),
-        frozenset(scored | {each for node in casts for each in node.output}),
         read_stem(graph, image.name),
+        read_head(model),
     )
 
 

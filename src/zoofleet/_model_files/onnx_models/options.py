@@ -16,6 +16,7 @@ __all__ = ["assumptions", "check_complete"]
 _QUESTIONS: Final = {
     "outputs": ("LAYOUT", ""),
     "output_names": ("NAME", ""),
+    "keypoint_shape": ("SHAPE", "the number of keypoints and of values per keypoint, such as 17,3"),
     "resize_mode": ("MODE", "squash, center-crop, shorter-side, letterbox, top-left or nearest-scale"),
     "interpolation": ("FILTER", "bilinear, bicubic, bilinear-opencv, nearest or lanczos"),
     "mean": ("MEAN", "0.485,0.456,0.406 if training used ImageNet's normalization, or 0 if it used none"),
@@ -28,7 +29,11 @@ _QUESTIONS: Final = {
 
 def assumptions(found: Description) -> tuple[str, ...]:
     """Return a note that lists the assumed settings as options, or no note if nothing was assumed."""
-    values = {"outputs": found.recipe.outputs, **found.preprocessing.given()}
+    values = {
+        "outputs": found.recipe.outputs,
+        "keypoint_shape": found.recipe.keypoint_shape,
+        **found.preprocessing.given(),
+    }
     options = [_option(name, values[name]) for name in (*_QUESTIONS, "bgr") if name in values and name in found.assumed]
     if "categories" in found.assumed:
         names = found.labels.names
@@ -62,6 +67,11 @@ def check_complete(model: ModelName, graph: Graph, found: Description, command: 
         f"  {command} {options}" if command else f"  {options}",
         *(f"{_QUESTIONS[name][0]} is {choices.get(name) or _QUESTIONS[name][1]}." for name in missing),
     ]
+    if model.info.task == "classification" and "resize_mode" in missing:
+        lines.append(
+            "If training used them, add --resize-size (the side before a crop, such as 256) and --interpolation "
+            "bicubic. To name the classes, add --categories with a file, or with imagenet."
+        )
     if model.info.task != "tensors" and ("outputs" in missing or "outputs" in found.assumed):
         lines.append("For another kind of model, use onnx_classifier, onnx_detector, onnx_segmenter or onnx_tensors.")
     error = InvalidArgumentError(
@@ -77,6 +87,7 @@ def check_complete(model: ModelName, graph: Graph, found: Description, command: 
 def _missing(model: ModelName, graph: Graph, found: Description) -> list[str]:
     outputs = found.recipe.outputs
     known = {*found.preprocessing.given(), *["outputs"] * bool(outputs)}
+    known |= {"keypoint_shape"} if found.recipe.keypoint_shape else set()
     known |= {"categories"} if found.labels.names or outputs in WITHOUT_CLASSES else set()
     needed = {"outputs", "resize_mode", *found.doubts}
     needed |= {"categories"} if outputs in YOLO_CONVENTIONS else {"mean", "std"}

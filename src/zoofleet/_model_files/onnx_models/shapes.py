@@ -1,6 +1,6 @@
 """Infers the output layout of an ONNX model without metadata from its shapes and operators.
 
-Shapes: N images, C classes, A anchors, h x w pixels of the input.
+Shapes: N images, C classes, A anchors, Q detections, E further values of either, h x w pixels of the input.
 """
 
 from __future__ import annotations
@@ -24,6 +24,9 @@ _MAX_YOLOX_GAIN: Final = 0.5
 """With its batch norm folded in, a first convolution scales its input to about unit size. Its filters are thus much
 shorter than this for pixels from 0 to 255, and longer for normalized ones."""
 
+_NOT_NEGATIVE: Final = ("Relu", "Softplus", "Exp")
+"""A map that ends in one of these operators has depths or densities, not logits."""
+
 _LETTERBOX: Final = Preprocessing(resize_mode="letterbox", mean=(0.0,), std=(1.0,))
 
 
@@ -31,11 +34,15 @@ def from_shapes(graph: Graph) -> Description | None:
     """Return the settings that a graph implies, all marked as assumed. None if it does not determine the layout."""
     shapes = list(graph.outputs.values())
     if all(_is_map(shape, graph.input_shape[2:]) for shape in shapes):
-        mode = "shorter-side" if graph.input_shape[2:] == (None, None) else "squash"
-        return _assumed("a segmenter", "label-map", Preprocessing(resize_mode=mode))
+        resizing = Preprocessing(resize_mode="shorter-side" if graph.input_shape[2:] == (None, None) else "squash")
+        if graph.head.operator in _NOT_NEGATIVE and (len(shapes[0]) == 3 or shapes[0][1] == 1):
+            return _undecoded("a model of depths", "depths", resizing)
+        return _assumed("a segmenter", "label-map", resizing)
     if len(shapes) == 1 and len(shapes[0]) == 2 and graph.outputs.keys() <= graph.normalized:
         return _assumed("a classifier", "probabilities", Preprocessing())
-    found = _detector(graph) if len(shapes) == 1 and len(shapes[0]) == 3 else None
+    if graph.outputs.keys() == {"logits"} and len(shapes[0]) == 2:
+        return _assumed("a classifier", "logits", Preprocessing())
+    found = _with_objectness(graph) or _with_scores(graph) or _with_final_rows(graph)
     return found and _checked_against_stem(found, graph)
 
 
@@ -52,21 +59,61 @@ def _is_map(shape: Shape, size: Shape) -> bool:
     return len(shape) == 4 and size in (shape[2:], shape[1:3])
 
 
-def _detector(graph: Graph) -> Description | None:
-    ((name, (_, rows, columns)),) = graph.outputs.items()
+def _cells(graph: Graph) -> int | None:
+    """Return the number of cells in the grids of a YOLO model. None if its input size is dynamic."""
     height, width = graph.input_shape[2:] if len(graph.input_shape) == 4 else (None, None)
-    if not (height and width and rows and columns):
+    return sum((height // stride) * (width // stride) for stride in _STRIDES) if height and width else None
+
+
+def _with_objectness(graph: Graph) -> Description | None:
+    """Recognize one output (N, A, 5 + C)."""
+    shape, *others = graph.outputs.values()
+    if others or len(shape) != 3 or (columns := shape[2] or 0) <= 5 or not (cells := _cells(graph)):
         return None
-    cells = sum((height // stride) * (width // stride) for stride in _STRIDES)
     # YOLOv6 has the same shape as YOLOX, but other preprocessing. Only YOLOX begins by slicing the image.
-    if rows == cells and columns > 5 and "Slice" in graph.stem.operators:
+    if shape[1] == cells and "Slice" in graph.stem.operators:
         return _with_classes(_assumed("YOLOX", "yolox", YOLOX), columns - 5)
-    if rows == _YOLOV5_ANCHORS * cells and columns > 5:
+    if shape[1] == _YOLOV5_ANCHORS * cells:
         return _with_classes(_assumed("YOLOv5 or YOLOv7", "yolo", _LETTERBOX), columns - 5)
-    # Poses and rotated boxes have the same shape, but further values after their scores.
-    if columns == cells and rows > 4 and name in graph.ending_in_scores:
-        return _with_classes(_assumed("YOLOv8 or later", "yolo", _LETTERBOX), rows - 4)
     return None
+
+
+def _with_scores(graph: Graph) -> Description | None:
+    """Recognize an output (N, 4 + C + E, A) or its transposition, and any mask prototypes."""
+    head, (shape, *others) = graph.head, graph.outputs.values()
+    if not head.has_scores or len(shape) != 3 or head.extras is None:
+        return None
+    values, anchors = shape[:0:-1] if head.is_transposed else shape[1:]
+    if anchors != _cells(graph) or (classes := (values or 0) - 4 - head.extras) < 1:
+        return None
+    has_masks = [each[1] for each in others if len(each) == 4] == [head.extras]
+    if len(others) != has_masks:
+        return None
+    if head.extras == 1 and not has_masks:
+        return _undecoded("YOLO with rotated boxes", "rotated boxes", _LETTERBOX)
+    if head.extras and not (has_masks or head.keypoint_shape):
+        return None
+    found = _with_classes(_assumed("YOLOv8 or later", "yolo", _LETTERBOX), classes)
+    return _with_keypoints(found, head.keypoint_shape) if head.keypoint_shape else found
+
+
+def _with_final_rows(graph: Graph) -> Description | None:
+    """Recognize the selected detections (N, Q, 6 + E) and any mask prototypes, or YOLOv7's (Q, 7)."""
+    shape, *others = graph.outputs.values()
+    if not graph.head.selects or graph.head.has_scores or any(len(each) != 4 for each in others) or len(others) > 1:
+        return None
+    found = _assumed("YOLO with final detections", "yolo-final", _LETTERBOX)
+    if shape[1:] == (7,):
+        return None if others else found
+    if len(shape) != 3 or (extras := (shape[2] or 0) - 6) < 0:
+        return None
+    if extras == (others[0][1] if others else 0):
+        return found
+    if others:
+        return None
+    if extras == 1:
+        return _undecoded("YOLO with rotated boxes", "rotated boxes", _LETTERBOX)
+    return replace(found, doubts={"keypoint_shape": f"each detection has {extras} further values, as poses do"})
 
 
 def _checked_against_stem(found: Description, graph: Graph) -> Description:
@@ -81,12 +128,24 @@ def _checked_against_stem(found: Description, graph: Graph) -> Description:
         return found
     resizing = Preprocessing(resize_mode=found.preprocessing.resize_mode)
     assumed = tuple(name for name in found.assumed if name not in ("mean", "std", "bgr"))
-    return replace(found, preprocessing=resizing, assumed=assumed, doubts=dict.fromkeys(("mean", "std"), reason))
+    return replace(
+        found, preprocessing=resizing, assumed=assumed, doubts={**found.doubts, "mean": reason, "std": reason}
+    )
 
 
 def _assumed(family: str, outputs: str, preprocessing: Preprocessing) -> Description:
     assumed = ("outputs", *preprocessing.given())
     return Description(OnnxRecipe(outputs), preprocessing, family=family, assumed=assumed)
+
+
+def _undecoded(family: str, results: str, preprocessing: Preprocessing) -> Description:
+    found = _assumed(family, "tensors", preprocessing)
+    return replace(found, doubts={"outputs": f"{results} are returned only as tensors"})
+
+
+def _with_keypoints(found: Description, shape: tuple[int, ...]) -> Description:
+    recipe = replace(found.recipe, keypoint_shape=shape)
+    return replace(found, recipe=recipe, assumed=(*found.assumed, "keypoint_shape"))
 
 
 def _with_classes(found: Description, count: int) -> Description:

@@ -10,7 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, JobState, OutputFormat, Result, Segment
+from zoofleet import Classify, ClassifyClip, Detect, Detections, EstimateFlow, JobState, OutputFormat, Result, Segment
 from zoofleet._catalog import ModelName
 from zoofleet._client.client import result_batches, tracking_tasks, video_frames
 from zoofleet._outputs import coco
@@ -433,7 +433,16 @@ def _name_failed_videos(client: Client, job: Job, report: Report) -> int:
 
 
 def _flat_records(client: Client, job: Job) -> Iterator[Record]:
+    """Yield a job's records without their masks, whose areas would take most of a summary's time."""
+
+    def unmasked(result: Result) -> Result:
+        if isinstance(result.outcome, Detections) and result.outcome.rles is not None:
+            return replace(result, outcome=replace(result.outcome, rles=None))
+        return result
+
     if job.of_videos:
-        return (row for frame in video_frames(client, job.name, follow=False) for row in frame_rows(frame, arrays=True))
-    batches = result_batches(client, job.name, follow=False)
-    return (record_of(Result.from_proto(each), arrays=True) for batch in batches for each in batch)
+        for frame in video_frames(client, job.name, follow=False):
+            yield from frame_rows(replace(frame, results=tuple(map(unmasked, frame.results))), arrays=True)
+    else:
+        for batch in result_batches(client, job.name, follow=False):
+            yield from (record_of(unmasked(Result.from_proto(each)), arrays=True) for each in batch)

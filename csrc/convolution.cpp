@@ -296,3 +296,12 @@ int32_t zoofleet_conv(const zoofleet_conv_params* params, const float* input, co
         return ZOOFLEET_OK;
     });
 }
+
+int32_t zoofleet_conv_steps(const zoofleet_conv_step* steps, int64_t count, int32_t threads) {
+    for (const zoofleet_conv_step* step = steps; step != steps + count; ++step) {
+        const int32_t status =
+            zoofleet_conv(&step->params, step->input, step->packed, step->residual, threads, step->output);
+        if (status != ZOOFLEET_OK) return status;
+    }
+    return ZOOFLEET_OK;
+}

@@ -106,7 +106,7 @@ struct Lanes {
 
 // The bounds of clamping. If they were constants, GCC would compare and blend instead of using min and max.
 struct Limits {
-    float zero = 0, six = 6, lowest_power = -125, highest_power = 128;
+    float zero = 0, six = 6, lowest_logit = -88.7f, highest_logit = 86;
 };
 extern const Limits limits;
 
@@ -116,26 +116,25 @@ template <int W, int K>
 ZOOFLEET_INLINE void apply_logistic(typename Lanes<W>::Vector* x, bool is_sigmoid) {
     using V = typename Lanes<W>::Vector;
     using Bits = typename Lanes<W>::Bits;
-    constexpr float kRounder = 12582912.0f;  // 1.5 * 2^23: adding it leaves an integer in the lowest bits
-    // For f from -0.5 to 0.5, 2^f = P(f) / P(-f) with P(f) = 1 + kLinear f + kSquare f^2, fitted for the
+    // Adding 1.5 * 2^23 leaves an integer in the lowest bits, and 127 makes it the exponent of a float.
+    constexpr float kRounder = 12582912.0f + 127;
+    // For f from -0.5 to 0.5, 2^f = P(f) / P(-f) with P(f) = kConstant + kLinear f + f^2, fitted for the
     // least relative error. The quotient costs nothing, because the logistic function divides anyway.
-    constexpr float kLinear = 0.346571423f, kSquare = 0.0399375270f;
-    const V zero = {}, lowest = zero + limits.lowest_power,
-            highest = zero + limits.highest_power;  // 2^128 becomes infinity
-    V f[K], rounded[K], above[K], below[K];
-    ZOOFLEET_EACH(i, K) f[i] = x[i] * -1.44269504f;  // exp(-x) = 2^f
+    constexpr float kConstant = 1 / 0.0399375270, kLinear = 0.346571423 / 0.0399375270;
+    constexpr float kPower = -1.44269504f;  // exp(-x) = 2^(kPower x)
+    const V zero = {}, lowest = zero + limits.lowest_logit, highest = zero + limits.highest_logit;
+    V f[K], rounded[K];
+    ZOOFLEET_EACH(i, K) f[i] = x[i] < lowest ? lowest : x[i];  // there, the power becomes infinity
+    ZOOFLEET_EACH(i, K) f[i] = f[i] > highest ? highest : f[i];
     if (is_sigmoid) {
         ZOOFLEET_EACH(i, K) x[i] = zero + 1.0f;
     }
-    ZOOFLEET_EACH(i, K) f[i] = f[i] < lowest ? lowest : f[i];
-    ZOOFLEET_EACH(i, K) f[i] = f[i] > highest ? highest : f[i];
-    ZOOFLEET_EACH(i, K) rounded[i] = f[i] + kRounder;
-    ZOOFLEET_EACH(i, K) f[i] -= rounded[i] - kRounder;
+    ZOOFLEET_EACH(i, K) rounded[i] = f[i] * kPower + kRounder;
+    ZOOFLEET_EACH(i, K) f[i] = f[i] * kPower + (kRounder - rounded[i]);
     ZOOFLEET_EACH(i, K) {
-        above[i] = (f[i] * kSquare + kLinear) * f[i] + 1.0f;
-        below[i] = (f[i] * kSquare - kLinear) * f[i] + 1.0f;
-        above[i] = (V)((Bits)above[i] + ((Bits)rounded[i] << 23));
-        x[i] = x[i] * below[i] / (below[i] + above[i]);
+        const V even = f[i] * f[i] + kConstant, below = even - f[i] * kLinear;
+        const V above = even + f[i] * kLinear, power = (V)((Bits)rounded[i] << 23);
+        x[i] *= below / (above * power + below);
     }
 }
 

@@ -16,7 +16,7 @@
 
 // Raised with every change of a function below, so that a stale library is refused instead of called with
 // the wrong arguments. A library that lacks a function is refused too.
-#define ZOOFLEET_OPS_ABI 12
+#define ZOOFLEET_OPS_ABI 13
 
 #ifdef __CUDACC_RTC__
 #define ZOOFLEET_API
@@ -170,6 +170,13 @@ typedef struct {
     int64_t is_direct;  // 1: avoid Winograd's method, which rounds more, unless the convolution is dilated
 } zoofleet_conv_params;
 
+// The arguments of one call of zoofleet_conv.
+typedef struct {
+    zoofleet_conv_params params;
+    const float *input, *packed, *residual;
+    float* output;
+} zoofleet_conv_step;
+
 // Returns the ZOOFLEET_OPS_ABI that the library was built with. The CUDA kernels have a symbol that ends in
 // it.
 ZOOFLEET_API int32_t zoofleet_ops_abi(void);
@@ -214,6 +221,10 @@ ZOOFLEET_API int32_t zoofleet_conv_pack(const zoofleet_conv_params* params, cons
 ZOOFLEET_API int32_t zoofleet_conv(const zoofleet_conv_params* params, const float* input,
                                    const float* packed, const float* residual, int32_t threads,
                                    float* output);
+
+// Runs `count` convolutions in order, and stops at the first that fails. A caller in Python thus releases its
+// lock once instead of once per layer.
+ZOOFLEET_API int32_t zoofleet_conv_steps(const zoofleet_conv_step* steps, int64_t count, int32_t threads);
 
 // Max pooling of input (batch, height, width, in_channels), with a dilation of 1 and a padding of at most
 // half the kernel's size. It reads only the input's shape, the window, `lanes` and two pitches of `params`.

@@ -34,7 +34,7 @@ __all__ = [
     "source_folders",
 ]
 
-ABI: Final = 12
+ABI: Final = 13
 """The interface that this package needs, of the library and of the kernels for CUDA."""
 
 _OK, _INVALID_BATCH_INDEX, _OUT_OF_MEMORY, _CUDA_ERROR = 0, 2, 3, 1000

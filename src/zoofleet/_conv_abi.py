@@ -10,7 +10,7 @@ import enum
 from ctypes import c_int32, c_int64, c_void_p
 from typing import Final
 
-__all__ = ["SIGNATURES", "Activation", "ConvParams", "Residual", "can_pool"]
+__all__ = ["SIGNATURES", "Activation", "ConvParams", "ConvStep", "Residual", "can_pool"]
 
 
 class Activation(enum.IntEnum):
@@ -44,6 +44,12 @@ class ConvParams(ctypes.Structure):
     )
 
 
+class ConvStep(ctypes.Structure):
+    """A convolution and the addresses of its arrays. Mirrors the C struct `zoofleet_conv_step`."""
+
+    _fields_ = (("params", ConvParams), *((name, c_void_p) for name in ("input", "packed", "residual", "output")))
+
+
 def can_pool(in_channels: int, stride: int, groups: int) -> bool:
     """Return whether the kernels can fuse a max pooling into a convolution, as for the stem of a ResNet."""
     return groups == 1 and stride > 1 and in_channels < 32
@@ -56,6 +62,7 @@ SIGNATURES: Final = {
     "zoofleet_conv_packed_size": (c_int64, (_PARAMS,)),
     "zoofleet_conv_pack": (c_int32, (_PARAMS, c_void_p, c_void_p, c_void_p)),
     "zoofleet_conv": (c_int32, (_PARAMS, c_void_p, c_void_p, c_void_p, c_int32, c_void_p)),
+    "zoofleet_conv_steps": (c_int32, (ctypes.POINTER(ConvStep), c_int64, c_int32)),
     "zoofleet_max_pool": (c_int32, (_PARAMS, c_void_p, c_void_p)),
 }
 """The ctypes return type and argument types of each C function, by function name."""

@@ -61,11 +61,11 @@ def test_random_graphs_equal_onnx_runtime(first_seed):
     assert compared >= 40
 
 
-def test_a_block_of_yolo_is_four_calls_without_copies():
+def test_a_block_of_yolo_is_one_call_after_its_stem_without_copies():
     ours = partitioned(yolo_block())
     ours.run(photos())
     (program,) = ours._workspace.programs.values()
-    assert [call.__name__ for call in program.calls] == ["convolve"] * 4
+    assert [call.__name__ for call in program.calls] == ["convolve"]
 
 
 def test_a_pyramid_convolves_its_coarse_level_before_upsampling_it():

@@ -100,13 +100,15 @@ class _OnnxRunner(Runner[Any]):
         assert custom and custom.onnx and custom.graph  # noqa: S101, PT018 - it was read from a stored file
         super().__init__(name, nn.Identity(), OnnxInput(custom.preprocessing), torch.device("cpu"), config)
         self._recipe = custom.onnx
-        self._fixed_batch = custom.graph.batch_size
+        # Most YOLO files take one image. Their process still gets batches, which share the worker's time per call.
+        is_single = custom.graph.batch_size == 1 and custom.onnx.outputs == "yolo" and device.type == "cpu"
+        self._fixed_batch = 0 if is_single else custom.graph.batch_size
         self._batch_size = self._fixed_batch or self._batch_size
         self._outputs = (*custom.onnx.output_names, *filter(None, [custom.onnx.embedding_name]))
         trial = (self._fixed_batch or 1, 3, *self._preset.placement(*TRIAL_SIZE[::-1]).input_size)
         self.worker_device = device
         anchors = Anchors(self._outputs[0], len(self.categories)) if custom.onnx.outputs == "yolo" else None
-        self.start_process = partial(ModelProcess, str(name), path, device, config, trial, anchors)
+        self.start_process = partial(ModelProcess, str(name), path, device, config, trial, anchors, is_single=is_single)
         self.process = self.start_process(tries_kernels=config.exact_engine == "auto")
         self.samples: deque[Prepared] = deque(maxlen=_SAMPLES)
         """The latest non-blank items (for a detector, those with clear detections), to validate the FAST plan on."""

@@ -215,6 +215,7 @@ class ModelProcess:
         config: the worker's settings.
         trial: the shape of the trial batch.
         anchors: the detector output that `run` can filter by score, if there is one.
+        is_single: whether the graph takes only one image, so that a CPU runs a batch's images one after another.
         tries_kernels: whether to run the convolutions on Zoofleet's kernels on a CPU, if that is faster, and to skip a
             transformer's unread tokens.
         is_fast: whether to compute in TF32 on a GPU, and in OpenVINO's bfloat16 on a CPU.
@@ -239,6 +240,7 @@ class ModelProcess:
         trial: Sequence[int] = (),
         anchors: Anchors | None = None,
         *,
+        is_single: bool = False,
         tries_kernels: bool = False,
         is_fast: bool = False,
     ) -> None:
@@ -247,6 +249,7 @@ class ModelProcess:
         self.has_cuda = False
         self._name = name
         self._config = config
+        self._is_single = is_single
         self._file = path.open("rb")  # kept open for restarts, in case the cache evicts the file
         self._close_file = weakref.finalize(self, self._file.close)
         size = os.fstat(self._file.fileno()).st_size
@@ -345,7 +348,7 @@ class ModelProcess:
         if 4 * math.prod(shape) > AREA_BYTES:
             raise ResourceExhaustedError(f"an input of {tuple(shape)} for {self._name}; accepted: at most 1 GiB")
         limit = time.monotonic() + 0.9 * self._config.hang_timeout  # end before the worker suspects a hung device
-        request = {"shape": shape, "outputs": outputs, "bgr": bgr, "min_score": min_score}
+        request = {"shape": shape, "outputs": outputs, "bgr": bgr, "min_score": min_score, "is_single": self._is_single}
         attempt = functools.partial(self._attempt, request, fill, table, limit)
         try:
             try:

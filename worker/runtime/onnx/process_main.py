@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import numpy as np
 import psutil
 
+from zoofleet.worker.runtime.onnx.candidates import candidates, stacked
 from zoofleet.worker.runtime.onnx.cuda_libraries import CANNOT_LOAD, missing_libraries
 from zoofleet.worker.runtime.onnx.first_token import FirstTokenSession, keep_first_token
 from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
@@ -120,6 +121,19 @@ def _can_run(session: CpuSession, images: np.ndarray) -> bool:
     return False
 
 
+def _run_on_cpu(session: Session, images: np.ndarray, request: dict[str, Any], anchors: Anchors | None) -> list[Any]:
+    names, min_score = request["outputs"], request["min_score"]
+    if anchors is None or min_score is None:
+        return session.run(images, names)
+    outputs = (
+        session.run_above(images, names, min_score) if hasattr(session, "run_above") else session.run(images, names)
+    )
+    return [
+        candidates(output, anchors.classes, min_score) if name == anchors.name else output
+        for name, output in zip(names, outputs, strict=True)
+    ]
+
+
 def _run(session: Session, area: mmap.mmap, request: dict[str, Any], anchors: Anchors | None) -> dict[str, Any]:
     (count, _, height, width), began = request["shape"], session.clock()
     images, table = np.ndarray(request["shape"], request["dtype"], area), None
@@ -131,13 +145,10 @@ def _run(session: Session, area: mmap.mmap, request: dict[str, Any], anchors: An
             table = np.ndarray(768, np.float32, area)
         outputs = session.run(images, request["outputs"], table, bgr=request["bgr"], min_score=request["min_score"])
     else:
-        outputs = session.run(images, request["outputs"])
+        batches = np.split(images, count) if request["is_single"] else [images]
+        runs = [_run_on_cpu(session, batch, request, anchors) for batch in batches]
+        outputs = list(map(stacked, zip(*runs, strict=True)))
     seconds = session.clock() - began
-    if anchors and request["min_score"] is not None and not isinstance(session, CudaSession):
-        outputs = [
-            _candidates(output, anchors.classes, request["min_score"]) if name == anchors.name else output
-            for name, output in zip(request["outputs"], outputs, strict=True)
-        ]
     if not all(isinstance(output, np.ndarray) and output.dtype.kind in "biuf" for output in outputs):
         raise TypeError("an output is not a tensor of numbers")
     if sum(4 * output.size + _ALIGNMENT for output in outputs) > AREA_BYTES:
@@ -154,20 +165,6 @@ def _run(session: Session, area: mmap.mmap, request: dict[str, Any], anchors: An
         described.append((output.shape, dtype.name, start))
         start += -(-output.size * dtype.itemsize // _ALIGNMENT) * _ALIGNMENT
     return {"outputs": described, "seconds": seconds, "kernels": getattr(session, "report", None)}
-
-
-def _candidates(columns: np.ndarray, classes: int, min_score: float) -> np.ndarray:
-    """Return the anchors of a YOLO output (N, 4 + C + E, A) that reach `min_score` in any image, or have NaN.
-
-    The others make up megabytes, which the worker would only copy and discard.
-    """
-    if columns.ndim != 3 or columns.shape[1] < 4 + classes or not columns.size:
-        return columns
-    floats = columns.astype(np.float32, copy=False)
-    is_kept = ~(floats[:, 4 : 4 + classes].max(axis=(0, 1)) < min_score)
-    for others in (floats[:, :4], floats[:, 4 + classes :]):
-        is_kept |= np.isnan(others).any(axis=(0, 1))
-    return floats[:, :, is_kept]
 
 
 def _failure(error: Exception, *, is_on_gpu: bool) -> dict[str, Any]:

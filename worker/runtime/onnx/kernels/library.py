@@ -6,13 +6,13 @@ Shapes: N images of H x W pixels, C input and K output channels.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from zoofleet._conv_abi import SIGNATURES, Activation, ConvParams, Residual
+from zoofleet._conv_abi import SIGNATURES, Activation, ConvParams, ConvStep, Residual
 
 LINE_FLOATS: Final = 16
 """The number of floats in a cache line."""
@@ -53,6 +53,13 @@ class PackedWeights:
     values: np.ndarray
     is_direct: bool
     is_winograd: bool
+
+
+class Step(NamedTuple):
+    """A convolution that is bound to its arrays. The arrays are listed to keep their addresses valid."""
+
+    arguments: ConvStep
+    arrays: Sequence[np.ndarray | None]
 
 
 class Library:
@@ -99,8 +106,8 @@ class Library:
         residual: np.ndarray | None,
         when: Residual,
         pool: bool,
-    ) -> Callable[[], None]:
-        """Return a function that convolves `images` (N, H, W, C) into `output` (N, H', W', K).
+    ) -> Step:
+        """Return a step that convolves `images` (N, H, W, C) into `output` (N, H', W', K).
 
         Each array may be a slice of a wider array's channels. `residual` has the output's shape, and is added as `when`
         says. With `pool`, a 3x3 max pooling with stride 2 and padding 1 follows.
@@ -120,10 +127,14 @@ class Library:
             *geometry, self._lanes, activation, when, pool, count, height, width, *pitches, weights.is_direct
         )
         arrays = images, weights.values, residual, output
-        *inputs, target = (None if each is None else each.ctypes.data for each in arrays)
+        return Step(ConvStep(params, *(None if each is None else each.ctypes.data for each in arrays)), arrays)
 
-        def convolve(_kept_alive: object = arrays) -> None:
-            _check(self._functions.zoofleet_conv(params, *inputs, self._threads, target))
+    def joined(self, steps: Sequence[Step]) -> Callable[[], None]:
+        """Return a function that runs some steps in order."""
+        arguments = (ConvStep * len(steps))(*(step.arguments for step in steps))
+
+        def convolve() -> None:
+            _check(self._functions.zoofleet_conv_steps(arguments, len(steps), self._threads))
 
         return convolve
 

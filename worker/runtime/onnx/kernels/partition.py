@@ -16,6 +16,7 @@ from onnx import TensorProto, helper
 
 from zoofleet.worker.runtime.onnx.kernels.fusion import fused
 from zoofleet.worker.runtime.onnx.kernels.library import Library, UnsupportedError
+from zoofleet.worker.runtime.onnx.kernels.objectness import restored
 from zoofleet.worker.runtime.onnx.kernels.operators import RESERVED, Convolution, Operator, Recognizer
 from zoofleet.worker.runtime.onnx.kernels.stage import Stage, Workspace
 
@@ -73,7 +74,7 @@ class PartitionedGraph:
         if any(name.startswith(RESERVED) for name in (self._input.name, *levels)):
             raise UnsupportedError(f"the name of a tensor starts with {RESERVED!r}")
         # The graph's outputs are read by a last stage of ONNX Runtime, which transposes them if necessary.
-        results = [value.name for value in graph.output]
+        results = self._results = [value.name for value in graph.output]
         last_level = max((*nodes, max(operators) + 1))
         readers: dict[str, set[int]] = defaultdict(set)
         for level, stage_nodes in nodes.items():
@@ -101,20 +102,21 @@ class PartitionedGraph:
                 types |= {each.name: _declared(each) for each in session.get_outputs()}
         self._workspace = Workspace()
 
-    def run(self, images: np.ndarray) -> dict[str, np.ndarray]:
-        """Return the graph's outputs by name for images (N, C, h, w), among other tensors.
+    def run(self, images: np.ndarray, min_score: float | None = None) -> dict[str, np.ndarray]:
+        """Return the graph's outputs by name for images (N, C, h, w). `min_score` is as for `restored`.
 
         Raises UnsupportedError, or ONNX Runtime's errors.
         """
         values = {self._input.name: images, _LAST + self._input.name: images.transpose(0, 2, 3, 1)}
         for stage in self._stages:
             if isinstance(stage, Stage):
-                outputs = stage.run(self._workspace, [values[_LAST + name] for name in stage.inputs])
+                inputs = [values[_LAST + name] for name in stage.inputs]
+                outputs = stage.run(self._workspace, inputs, lends=[stage] == self._stages[-2:-1])
                 values.update(zip((_LAST + name for name in stage.outputs), outputs, strict=True))
             else:
                 outputs = stage.session.run(None, {name: values[name] for name in stage.inputs})
                 values.update(zip(stage.outputs, outputs, strict=True))
-        return values
+        return restored({name: values[name] for name in self._results}, min_score)
 
     def _part(
         self,

@@ -13,6 +13,7 @@ import onnx
 
 from zoofleet._serving.server.allocator import return_free_memory
 from zoofleet.worker.runtime.onnx.kernels.library import Library, UnsupportedError
+from zoofleet.worker.runtime.onnx.kernels.objectness import end_at_rows
 from zoofleet.worker.runtime.onnx.kernels.partition import PartitionedGraph
 from zoofleet.worker.runtime.onnx.kernels.yolo_rewrites import keep_channels_last, merge_focus
 from zoofleet.worker.runtime.onnx.sessions import CpuSession, KernelReport, open_session, simplified
@@ -79,19 +80,23 @@ class KernelSession:
 
     def run(self, images: np.ndarray, names: Sequence[str]) -> list[Any]:
         """Return the named outputs for images (N, 3, h, w)."""
+        return self.run_above(images, names, None)
+
+    def run_above(self, images: np.ndarray, names: Sequence[str], min_score: float | None) -> list[Any]:
+        """Like `run`, but a YOLO output may lack anchors that score below `min_score`."""
         was_comparing = self._reference is not None
-        outputs = self._run(images, names)
+        outputs = self._run(images, names, min_score)
         if was_comparing and self._reference is None:
             return_free_memory()  # the weights and activations of the engine that lost
         return outputs
 
-    def _run(self, images: np.ndarray, names: Sequence[str]) -> list[Any]:
+    def _run(self, images: np.ndarray, names: Sequence[str], min_score: float | None) -> list[Any]:
         if (graph := self._graph) is None:
             return self._plain_session().run(images, names)
         taken = (np.ascontiguousarray(images[:, :1]) if self._is_gray else images).astype(np.float32, copy=False)
         try:
             reference = self._reference
-            values = graph.run(taken) if reference is None else self._validated(graph, reference, taken)
+            values = graph.run(taken, min_score) if reference is None else self._validated(graph, reference, taken)
             return [values[name] for name in names]
         except Exception as error:  # noqa: BLE001 - the input is at fault if ONNX Runtime fails too
             message = _failure(error)
@@ -191,6 +196,7 @@ def _rewritten(file: bytes) -> onnx.ModelProto:
     model = onnx.load_from_string(simplified(expand_softmax(file)))
     merge_focus(model.graph)
     keep_channels_last(model.graph)
+    end_at_rows(model.graph)
     return model
 
 

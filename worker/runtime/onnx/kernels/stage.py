@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import threading
+from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
@@ -15,7 +16,7 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 
 from zoofleet.worker.runtime.onnx.kernels import numpy_ops
-from zoofleet.worker.runtime.onnx.kernels.library import LINE_FLOATS, Library, UnsupportedError, aligned_floats
+from zoofleet.worker.runtime.onnx.kernels.library import LINE_FLOATS, Library, Step, UnsupportedError, aligned_floats
 from zoofleet.worker.runtime.onnx.kernels.operators import (
     Concat,
     Convolution,
@@ -29,6 +30,8 @@ from zoofleet.worker.runtime.onnx.kernels.operators import (
 
 _Size: TypeAlias = tuple[int, int]
 """A height and a width."""
+
+_Call: TypeAlias = Callable[[], object]
 
 _GROUP_FLOATS: Final = 2 * 1024 * 1024
 """Images of a batch run together while their buffers need at most this many floats, so that they stay in the cache."""
@@ -44,10 +47,10 @@ class _Place(NamedTuple):
 
 
 class _Program(NamedTuple):
-    """The arrays of a stage's tensors, and the calls that compute them."""
+    """The arrays of a stage's tensors, and the calls that compute them, except for the stage's stem."""
 
-    arrays: Mapping[str, np.ndarray]
-    calls: Sequence[Callable[[], object]]
+    arrays: dict[str, np.ndarray]
+    calls: Sequence[_Call]
 
 
 class Workspace(threading.local):
@@ -83,10 +86,18 @@ class Stage:
         self._places = {name: _Place(name, 0) for name in self.inputs}
         for operator in operators:
             self._place(operator)
+        first, readers = operators[0], [name for operator in operators for name in operator.inputs]
+        is_stem = (
+            isinstance(first, Convolution) and self.inputs == [*first.inputs] and readers.count(self.inputs[0]) == 1
+        )
+        self._stem = operators[:1] if is_stem else []
+        """The first convolution, if nothing else reads the stage's input. It reads that input in place."""
         self._allocations: dict[tuple[_Size, ...], tuple[dict[str, _Size], dict[str, int], int]] = {}
 
-    def run(self, workspace: Workspace, inputs: Sequence[np.ndarray]) -> list[np.ndarray]:
+    def run(self, workspace: Workspace, inputs: Sequence[np.ndarray], *, lends: bool = False) -> list[np.ndarray]:
         """Return the contiguous outputs for inputs with any strides. All are float32 (N, H, W, C).
+
+        With `lends`, the outputs may be views of the workspace, which the next run of any stage overwrites.
 
         Raises:
             UnsupportedError: the inputs do not fit the operators.
@@ -102,10 +113,17 @@ class Stage:
         for first in range(0, count, step):
             group = slice(first, min(first + step, count))
             arrays, calls = self._program(workspace, input_sizes, group.stop - first)
-            for name, array in zip(self.inputs, inputs, strict=True):
-                numpy_ops.copy(array[group], arrays[name])
+            given = {name: array[group] for name, array in zip(self.inputs, inputs, strict=True)}
+            for name, array in given.items():
+                if not (self._stem and array.strides == arrays[name].strides and array.flags.aligned):
+                    numpy_ops.copy(array, arrays[name])
+                    given[name] = arrays[name]
+            if self._stem:
+                calls = [*self._joined(self._stem, ChainMap(given, arrays)), *calls]
             for call in calls:
                 call()
+            if lends and count <= step:
+                return [np.ascontiguousarray(arrays[name]) for name in self.outputs]
             for name, array in zip(self.outputs, outputs, strict=True):
                 array[group] = arrays[name]
         return outputs
@@ -179,11 +197,23 @@ class Stage:
             shape = count, *sizes[buffer], self._channels[buffer]
             whole = np.ndarray(shape, np.float32, workspace.memory, 4 * count * offsets[buffer])  # checks its bounds
             arrays[name] = whole[..., start : start + self._channels[name]]
-        calls = [call for operator in self._operators for call in self._calls(operator, arrays)]
+        calls = list(self._joined(self._operators[len(self._stem) :], arrays))
         workspace.programs[key] = program = _Program(arrays, calls)
         return program
 
-    def _calls(self, operator: Operator, arrays: Mapping[str, np.ndarray]) -> Iterator[Callable[[], object]]:
+    def _joined(self, operators: Sequence[Operator], arrays: Mapping[str, np.ndarray]) -> Iterator[_Call]:
+        """Yield the calls that compute some operators, with one call for consecutive convolutions."""
+        steps: list[Step] = []
+        for call in (call for operator in operators for call in self._calls(operator, arrays)):
+            if isinstance(call, Step):
+                steps.append(call)
+            else:
+                yield from (self._library.joined(steps), call) if steps else (call,)
+                steps = []
+        if steps:
+            yield self._library.joined(steps)
+
+    def _calls(self, operator: Operator, arrays: Mapping[str, np.ndarray]) -> Iterator[_Call | Step]:
         inputs, output = [arrays[name] for name in operator.inputs], arrays[operator.output]
         match operator:
             case Convolution(weights=weights, activation=activation, residual=when, pool=pool):

@@ -1,0 +1,89 @@
+"""A YOLO model's process computes and returns only the anchors that can become detections."""
+
+import contextlib
+import dataclasses
+
+import numpy as np
+import pytest
+import torch
+from tests.support.worker.random_graphs import weights, yolo_block
+
+from zoofleet._catalog.custom import CustomConfig, Preprocessing
+from zoofleet._catalog.onnx_recipe import OnnxRecipe
+from zoofleet.models.ops import _library
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.onnx import graph_check, stored
+from zoofleet.worker.runtime.onnx.adaptation import Adaptation
+from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
+from zoofleet.worker.runtime.onnx.kernels.session import KernelSession
+from zoofleet.worker.runtime.onnx.process import ModelProcess
+from zoofleet.worker.runtime.onnx.sessions import CpuSession
+
+IMAGES = np.random.default_rng(0).standard_normal((3, 3, 32, 32), np.float32)
+CLASSES = 3
+
+
+def level(stride, convention):
+    """Return the nodes of one level of a head, which give `flat{stride}` (1, 8, A)."""
+    boxes = "Identity(b{s})" if convention == "yolox" else "Add(b{s}, center)"
+    return f"""
+        p{{s}} = AveragePool<kernel_shape = [{{s}}, {{s}}], strides = [{{s}}, {{s}}]>(e)
+        b{{s}} = Conv(p{{s}}, box) boxes{{s}} = {boxes} l{{s}} = Conv(p{{s}}, score) scores{{s}} = Sigmoid(l{{s}})
+        map{{s}} = Concat<axis = 1>(boxes{{s}}, scores{{s}}) flat{{s}} = Reshape(map{{s}}, shape)
+    """.format(s=stride)
+
+
+@pytest.fixture(params=["yolox", "yolo"])
+def adapted(request, tmp_path):
+    """The stored file of a model for one image, whose rows have an objectness."""
+    tail = "shape = Constant<value_ints = [1, 8, -1]>()" + "".join(level(each, request.param) for each in (8, 16, 32))
+    if request.param == "yolox":
+        tail += "joined = Concat<axis = 2>(flat8, flat16, flat32) y = Transpose<perm = [0, 2, 1]>(joined)"
+    else:
+        tail += "".join(f" rows{each} = Transpose<perm = [0, 2, 1]>(flat{each})" for each in (8, 16, 32))
+        tail += " y = Concat<axis = 1>(rows8, rows16, rows32)"
+    file = yolo_block(tail, box=weights(4, 24, 1, 1), score=8 * weights(4, 24, 1, 1), center=np.float32(20))
+    (tmp_path / "upload").write_bytes(file)
+    options = {"embedding_name": "", "finds_embedding": False}
+    report = graph_check._check(tmp_path, options) | {"trial_size": (32, 32)}
+    config = CustomConfig("acme", "", tuple("abc"), onnx=OnnxRecipe(request.param), preprocessing=Preprocessing(32))
+    adaptation = Adaptation({"y": torch.tensor(CpuSession(file, 1).run(IMAGES[:1], ["y"])[0])}, config, report)
+    graph_check._check(tmp_path, options | {"steps": dataclasses.asdict(adaptation.steps)})
+    return tmp_path / stored.CHECKED
+
+
+def truth(path):
+    session = CpuSession(stored.read_graph(path), 1)
+    return np.concatenate([session.run(image[None], ["y"])[0] for image in IMAGES])
+
+
+def above(columns, min_score):
+    return columns[:, columns[4:].max(axis=0) >= min_score]
+
+
+def test_scores_are_computed_only_for_anchors_with_enough_objectness(adapted):
+    session, wanted = KernelSession(lambda: stored.read_graph(adapted), 1, _library.cpu._name), truth(adapted)[0]
+    np.testing.assert_allclose(session.run(IMAGES[:1], ["y"])[0][0], wanted, rtol=1e-4, atol=1e-5)
+    assert session.report.is_used and session._graph._results == ["y as boxes", "y as rows"]
+    session._reference, counts = None, set()
+    for min_score in (0, *np.quantile(wanted[4:].max(axis=0), [0.42, 0.92]), 1.1):
+        ((given,),) = session.run_above(IMAGES[:1], ["y"], min_score)
+        np.testing.assert_allclose(above(given, min_score), above(wanted, min_score), rtol=1e-4, atol=1e-5)
+        counts.add(given.shape[1])
+    assert {0, 21} <= counts
+    assert np.isnan(session.run_above(np.full_like(IMAGES[:1], np.nan), ["y"], 0.5)[0]).any()
+
+
+@pytest.mark.parametrize("tries_kernels", [False, True])
+def test_a_graph_for_one_image_runs_a_batch(adapted, tries_kernels):
+    wanted, anchors, config = truth(adapted), Anchors("y", CLASSES), WorkerConfig(threads=1)
+    best = np.sort(wanted[:, 4:].max(axis=1).ravel())
+    process = ModelProcess(
+        "m", adapted, torch.device("cpu"), config, (), anchors, is_single=True, tries_kernels=tries_kernels
+    )
+    with contextlib.closing(process):
+        for min_score in (None, best[-2:].mean().item(), best[20:22].mean().item(), 1.1):
+            (given,) = process.run(IMAGES.shape, lambda x: x.copy_(torch.tensor(IMAGES)), ["y"], min_score=min_score)
+            for ours, theirs in zip(given.numpy(), wanted, strict=True):
+                least = min_score or 0
+                np.testing.assert_allclose(above(ours, least), above(theirs, least), rtol=1e-4, atol=1e-5)

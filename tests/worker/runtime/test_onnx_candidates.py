@@ -28,8 +28,9 @@ def level(stride, convention):
     boxes = "Identity(b{s})" if convention == "yolox" else "Add(b{s}, center)"
     return f"""
         p{{s}} = AveragePool<kernel_shape = [{{s}}, {{s}}], strides = [{{s}}, {{s}}]>(e)
-        b{{s}} = Conv(p{{s}}, box) boxes{{s}} = {boxes} l{{s}} = Conv(p{{s}}, score) scores{{s}} = Sigmoid(l{{s}})
-        map{{s}} = Concat<axis = 1>(boxes{{s}}, scores{{s}}) flat{{s}} = Reshape(map{{s}}, shape)
+        b{{s}} = Conv(p{{s}}, box) boxes{{s}} = {boxes} h{{s}} = Conv(p{{s}}, hidden) l{{s}} = Conv(h{{s}}, score)
+        scores{{s}} = Sigmoid(l{{s}}) o{{s}} = Conv(p{{s}}, object) objectness{{s}} = Sigmoid(o{{s}})
+        map{{s}} = Concat<axis = 1>(boxes{{s}}, objectness{{s}}, scores{{s}}) flat{{s}} = Reshape(map{{s}}, shape)
     """.format(s=stride)
 
 
@@ -42,7 +43,8 @@ def adapted(request, tmp_path):
     else:
         tail += "".join(f" rows{each} = Transpose<perm = [0, 2, 1]>(flat{each})" for each in (8, 16, 32))
         tail += " y = Concat<axis = 1>(rows8, rows16, rows32)"
-    file = yolo_block(tail, box=weights(4, 24, 1, 1), score=8 * weights(4, 24, 1, 1), center=np.float32(20))
+    layers = {"box": weights(4, 24, 1, 1), "object": 8 * weights(1, 24, 1, 1), "hidden": weights(8, 24, 1, 1)}
+    file = yolo_block(tail, **layers, score=8 * weights(CLASSES, 8, 1, 1), center=np.float32(20))
     (tmp_path / "upload").write_bytes(file)
     options = {"embedding_name": "", "finds_embedding": False}
     report = graph_check._check(tmp_path, options) | {"trial_size": (32, 32)}
@@ -67,10 +69,15 @@ def test_scores_are_computed_only_for_anchors_with_enough_objectness(adapted):
     assert session.report.is_used and session._graph._results == ["y as boxes", "y as rows"]
     session._reference, counts = None, set()
     for min_score in (0, *np.quantile(wanted[4:].max(axis=0), [0.42, 0.92]), 1.1):
+        session._graph._workspace.memory[:] = np.nan  # skipped layers leave their outputs as they were
         ((given,),) = session.run_above(IMAGES[:1], ["y"], min_score)
         np.testing.assert_allclose(above(given, min_score), above(wanted, min_score), rtol=1e-4, atol=1e-5)
         counts.add(given.shape[1])
     assert {0, 21} <= counts
+    (skipped,) = (each.arrays["scores8"] for each in session._graph._workspace.programs.values() if "h8" in each.arrays)
+    stale = skipped.copy()
+    session.run(IMAGES[:1], ["y"])
+    assert not np.array_equal(stale, skipped), "the class layers ran without an object"
     assert np.isnan(session.run_above(np.full_like(IMAGES[:1], np.nan), ["y"], 0.5)[0]).any()
 
 

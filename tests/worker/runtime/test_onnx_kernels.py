@@ -65,7 +65,7 @@ def test_a_block_of_yolo_is_one_call_after_its_stem_without_copies():
     ours = partitioned(yolo_block())
     ours.run(photos())
     (program,) = ours._workspace.programs.values()
-    assert [call.__name__ for call in program.calls] == ["convolve"]
+    assert [call.__name__ for _, call in program.calls] == ["convolve"]
 
 
 def test_a_pyramid_convolves_its_coarse_level_before_upsampling_it():

@@ -1,21 +1,23 @@
 """Computes the scores of YOLOv5 and YOLOX only for the anchors whose objectness is high enough.
 
 Adding such a model appends nodes that multiply all its class probabilities by their objectness (`adaptation.py`).
-`end_at_rows` removes these nodes from a simplified graph, and `restored` does their work after a run.
+`end_at_rows` removes these nodes from a simplified graph, and `restored` does their work after a run. In YOLOX, whose
+classes have layers of their own, a level without such an anchor skips those layers too.
 
 Shapes: N images, C classes, A anchors, of which K are kept.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 import numpy as np
 import onnx
 from onnx import helper, numpy_helper
 
-from zoofleet.worker.runtime.onnx.kernels.operators import attributes_of
+from zoofleet.worker.runtime.onnx.kernels.operators import Operator, attributes_of
 
 _BOXES: Final = " as boxes"
 _ROWS: Final = " as rows"
@@ -39,6 +41,45 @@ def end_at_rows(graph: onnx.GraphProto) -> None:
             graph.output.remove(next(value for value in graph.output if value.name == output))
             graph.output.extend(onnx.ValueInfoProto(name=name) for name in (output + _BOXES, rows))
             _remove_unused(graph)
+
+
+def class_guards(graph: onnx.GraphProto, channels: Mapping[str, int]) -> dict[str, str]:
+    """Return the objectness map for each map of class probabilities that only `restored` reads, after `end_at_rows`."""
+    outputs, nodes = [value.name for value in graph.output], _Nodes(graph)
+    uses, guards = Counter(name for node in graph.node for name in node.input), {}
+    for part in nodes.inputs(outputs[1], "Concat", None, axis=1) if len(outputs) == 2 else ():
+        (level,) = nodes.inputs(nodes.inputs(part, "Reshape", 2)[0], "Transpose", 1, perm=[0, 2, 3, 1])
+        boxes, objectness, classes = nodes.inputs(level, "Concat", 3, axis=1)
+        if (channels.get(boxes), channels.get(objectness), uses[level], uses[classes]) == (4, 1, 1, 1):
+            guards[classes] = objectness
+    return guards if outputs[-1].endswith(_ROWS) else {}
+
+
+def with_guards(
+    operators: Sequence[Operator], guards: Mapping[str, str], kept: Collection[str]
+) -> tuple[list[Operator], dict[str, str]]:
+    """Find the operators of a stage that compute nothing but class probabilities, and move them after their objectness.
+
+    Args:
+        operators: the operators, in order.
+        guards: the result of `class_guards`.
+        kept: the tensors that are used outside of the stage.
+
+    Returns:
+        The operators in their new order, and the objectness map for the output of each that was found.
+    """
+    made, found = {operator.output for operator in operators}, dict[str, str]()
+    needs: dict[str, set[str]] = defaultdict(set, {name: {""} for name in kept})  # the guards of a tensor's readers
+    for operator in reversed(operators):
+        own = {guards[operator.output]} if operator.output in guards else needs[operator.output]
+        if len(own) == 1 and own <= made:
+            (found[operator.output],) = own
+        for name in operator.inputs:
+            needs[name].add(found.get(operator.output, ""))
+    late = set(found)
+    for operator in operators:
+        late |= set() if late.isdisjoint(operator.inputs) else {operator.output}
+    return sorted(operators, key=lambda operator: operator.output in late), found
 
 
 def restored(outputs: Mapping[str, np.ndarray], min_score: float | None) -> dict[str, np.ndarray]:

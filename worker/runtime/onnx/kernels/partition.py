@@ -16,7 +16,7 @@ from onnx import TensorProto, helper
 
 from zoofleet.worker.runtime.onnx.kernels.fusion import fused
 from zoofleet.worker.runtime.onnx.kernels.library import Library, UnsupportedError
-from zoofleet.worker.runtime.onnx.kernels.objectness import restored
+from zoofleet.worker.runtime.onnx.kernels.objectness import class_guards, restored, with_guards
 from zoofleet.worker.runtime.onnx.kernels.operators import RESERVED, Convolution, Operator, Recognizer
 from zoofleet.worker.runtime.onnx.kernels.stage import Stage, Workspace
 
@@ -91,7 +91,8 @@ class PartitionedGraph:
             outputs = [name for name, made in levels.items() if made == level and readers[name] - {level}]
             if level in operators:
                 if needed := fused(operators[level], set(outputs)):
-                    self._stages.append(Stage(library, needed, recognizer.channels, outputs))
+                    ordered, guards = with_guards(needed, class_guards(graph, recognizer.channels), outputs)
+                    self._stages.append(Stage(library, ordered, recognizer.channels, outputs, guards))
                 continue
             wanted = [name for name in outputs if _has_even(readers[name] - {level})]
             wanted += [_LAST + name for name in outputs if any(reader % 2 for reader in readers[name])]
@@ -111,7 +112,7 @@ class PartitionedGraph:
         for stage in self._stages:
             if isinstance(stage, Stage):
                 inputs = [values[_LAST + name] for name in stage.inputs]
-                outputs = stage.run(self._workspace, inputs, lends=[stage] == self._stages[-2:-1])
+                outputs = stage.run(self._workspace, inputs, min_score, lends=[stage] == self._stages[-2:-1])
                 values.update(zip((_LAST + name for name in stage.outputs), outputs, strict=True))
             else:
                 outputs = stage.session.run(None, {name: values[name] for name in stage.inputs})

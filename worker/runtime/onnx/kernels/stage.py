@@ -47,10 +47,13 @@ class _Place(NamedTuple):
 
 
 class _Program(NamedTuple):
-    """The arrays of a stage's tensors, and the calls that compute them, except for the stage's stem."""
+    """The arrays of a stage's tensors, and the calls that compute them, except for the stage's stem.
+
+    Each call has the name of its guard, or an empty one.
+    """
 
     arrays: dict[str, np.ndarray]
-    calls: Sequence[_Call]
+    calls: Sequence[tuple[str, _Call]]
 
 
 class Workspace(threading.local):
@@ -69,13 +72,19 @@ class Stage:
         operators: the operators, in order.
         channels: the number of channels of each tensor.
         outputs: the tensors that later stages need.
+        guards: for the outputs of some operators, a tensor that must reach `min_score` for the operator to run.
 
     Attributes:
         inputs: the tensors that it needs.
     """
 
     def __init__(
-        self, library: Library, operators: Sequence[Operator], channels: Mapping[str, int], outputs: Sequence[str]
+        self,
+        library: Library,
+        operators: Sequence[Operator],
+        channels: Mapping[str, int],
+        outputs: Sequence[str],
+        guards: Mapping[str, str],
     ) -> None:
         made = {operator.output for operator in operators}
         self.inputs = list(dict.fromkeys(name for each in operators for name in each.inputs if name not in made))
@@ -83,6 +92,7 @@ class Stage:
         self._library = library
         self._operators = operators
         self._channels = channels
+        self._guards = guards
         self._places = {name: _Place(name, 0) for name in self.inputs}
         for operator in operators:
             self._place(operator)
@@ -94,7 +104,9 @@ class Stage:
         """The first convolution, if nothing else reads the stage's input. It reads that input in place."""
         self._allocations: dict[tuple[_Size, ...], tuple[dict[str, _Size], dict[str, int], int]] = {}
 
-    def run(self, workspace: Workspace, inputs: Sequence[np.ndarray], *, lends: bool = False) -> list[np.ndarray]:
+    def run(
+        self, workspace: Workspace, inputs: Sequence[np.ndarray], min_score: float | None, *, lends: bool = False
+    ) -> list[np.ndarray]:
         """Return the contiguous outputs for inputs with any strides. All are float32 (N, H, W, C).
 
         With `lends`, the outputs may be views of the workspace, which the next run of any stage overwrites.
@@ -118,10 +130,11 @@ class Stage:
                 if not (self._stem and array.strides == arrays[name].strides and array.flags.aligned):
                     numpy_ops.copy(array, arrays[name])
                     given[name] = arrays[name]
-            if self._stem:
-                calls = [*self._joined(self._stem, ChainMap(given, arrays)), *calls]
-            for call in calls:
+            for call in self._joined(self._stem, ChainMap(given, arrays)):
                 call()
+            for guard, call in calls:
+                if not (guard and min_score and arrays[guard].max() < min_score):
+                    call()
             if lends and count <= step:
                 return [np.ascontiguousarray(arrays[name]) for name in self.outputs]
             for name, array in zip(self.outputs, outputs, strict=True):
@@ -197,7 +210,8 @@ class Stage:
             shape = count, *sizes[buffer], self._channels[buffer]
             whole = np.ndarray(shape, np.float32, workspace.memory, 4 * count * offsets[buffer])  # checks its bounds
             arrays[name] = whole[..., start : start + self._channels[name]]
-        calls = list(self._joined(self._operators[len(self._stem) :], arrays))
+        groups = itertools.groupby(self._operators[len(self._stem) :], lambda each: self._guards.get(each.output, ""))
+        calls = [(guard, call) for guard, group in groups for call in self._joined(list(group), arrays)]
         workspace.programs[key] = program = _Program(arrays, calls)
         return program
 

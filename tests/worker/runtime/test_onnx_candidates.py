@@ -27,7 +27,7 @@ def level(stride, convention):
     """Return the nodes of one level of a head, which give `flat{stride}` (1, 8, A)."""
     boxes = "Identity(b{s})" if convention == "yolox" else "Add(b{s}, center)"
     return f"""
-        p{{s}} = AveragePool<kernel_shape = [{{s}}, {{s}}], strides = [{{s}}, {{s}}]>(e)
+        p{{s}} = MaxPool<kernel_shape = [{{s}}, {{s}}], strides = [{{s}}, {{s}}]>(e)
         b{{s}} = Conv(p{{s}}, box) boxes{{s}} = {boxes} h{{s}} = Conv(p{{s}}, hidden) l{{s}} = Conv(h{{s}}, score)
         scores{{s}} = Sigmoid(l{{s}}) o{{s}} = Conv(p{{s}}, object) objectness{{s}} = Sigmoid(o{{s}})
         map{{s}} = Concat<axis = 1>(boxes{{s}}, objectness{{s}}, scores{{s}}) flat{{s}} = Reshape(map{{s}}, shape)
@@ -43,8 +43,8 @@ def adapted(request, tmp_path):
     else:
         tail += "".join(f" rows{each} = Transpose<perm = [0, 2, 1]>(flat{each})" for each in (8, 16, 32))
         tail += " y = Concat<axis = 1>(rows8, rows16, rows32)"
-    layers = {"box": weights(4, 24, 1, 1), "object": 8 * weights(1, 24, 1, 1), "hidden": weights(8, 24, 1, 1)}
-    file = yolo_block(tail, **layers, score=8 * weights(CLASSES, 8, 1, 1), center=np.float32(20))
+    layers = {"box": weights(4, 24, 1, 1), "object": weights(1, 24, 1, 1), "hidden": weights(8, 24, 1, 1)}
+    file = yolo_block(tail, **layers, score=weights(CLASSES, 8, 1, 1), center=np.float32(20))
     (tmp_path / "upload").write_bytes(file)
     options = {"embedding_name": "", "finds_embedding": False}
     report = graph_check._check(tmp_path, options) | {"trial_size": (32, 32)}
@@ -74,11 +74,17 @@ def test_scores_are_computed_only_for_anchors_with_enough_objectness(adapted):
         np.testing.assert_allclose(above(given, min_score), above(wanted, min_score), rtol=1e-4, atol=1e-5)
         counts.add(given.shape[1])
     assert {0, 21} <= counts
-    (skipped,) = (each.arrays["scores8"] for each in session._graph._workspace.programs.values() if "h8" in each.arrays)
-    stale = skipped.copy()
-    session.run(IMAGES[:1], ["y"])
-    assert not np.array_equal(stale, skipped), "the class layers ran without an object"
     assert np.isnan(session.run_above(np.full_like(IMAGES[:1], np.nan), ["y"], 0.5)[0]).any()
+
+
+@pytest.mark.parametrize("adapted", ["yolox"], indirect=True)
+def test_class_layers_are_skipped_without_an_object(adapted):
+    graph = KernelSession(lambda: stored.read_graph(adapted), 1, _library.cpu._name)._graph
+    graph.run(IMAGES[:1], 1.1)
+    (program,) = graph._workspace.programs.values()
+    stale = program.arrays["scores8"].copy()
+    graph.run(IMAGES[:1], 1e-9)
+    assert not np.array_equal(stale, program.arrays["scores8"])
 
 
 @pytest.mark.parametrize("tries_kernels", [False, True])

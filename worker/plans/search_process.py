@@ -77,6 +77,10 @@ _ENGINE_SECONDS: Final = 3.0
 _CLEARLY_FASTER: Final = 0.95
 """An engine beats one that is listed earlier only if it takes less than this fraction of that engine's time."""
 
+_IN_JOBS: Final = 1.2
+"""Factor on an exported engine's time when it competes with our kernels. For MobileNetV3, ONNX Runtime is about 10%
+faster than the kernels when timed alone, but 15% slower in a job, beside decoders and a second batch."""
+
 _HOPELESS: Final = 1.5
 """After two rounds, timing stops if a plan takes more than this multiple of EXACT's time at every batch size."""
 
@@ -251,6 +255,8 @@ class _Builder:
             times = {part: min(times[part], self._time(call)) for part, call in calls.items()}
             if self._clock() - start > _ENGINE_SECONDS:
                 break
+        if any(part.engine == "winograd" for part in times):
+            times = {part: seconds * (_IN_JOBS if part.package else 1) for part, seconds in times.items()}
         return next(part for part, seconds in times.items() if seconds * _CLEARLY_FASTER <= min(times.values()))
 
     def _part(self, index: int, rung: Rung, engine: str) -> Part:

@@ -5,12 +5,13 @@ set(ZOOFLEET_CUDA AUTO CACHE STRING
     "CUDA kernels: ON builds them ahead, OFF never, AUTO where nvcc and a GPU are found; what is not built ahead is compiled on first use")
 set_property(CACHE ZOOFLEET_CUDA PROPERTY STRINGS AUTO ON OFF)
 
-# A client installs without a compiler. A worker refuses to start without the kernels (models/ops/_library.py).
+# If there is no C++ compiler, build a wheel without the native kernels. Such an installation works as a client, but it
+# cannot run inference workers, which check for the kernels at startup.
 if(SKBUILD_STATE STREQUAL "wheel" AND NOT ZOOFLEET_CUDA STREQUAL "ON")
     include(CheckLanguage)
     check_language(CXX)
     if(NOT CMAKE_CXX_COMPILER)
-        unset(CMAKE_CXX_COMPILER CACHE)  # so that the next build looks again
+        unset(CMAKE_CXX_COMPILER CACHE)  # so that the next build searches for a compiler again
         message(WARNING "There is no C++ compiler: this installation has no kernels and cannot run workers")
         install(CODE "")
         return()
@@ -27,7 +28,7 @@ set(CMAKE_CXX_EXTENSIONS OFF)
 set(CMAKE_POSITION_INDEPENDENT_CODE ON)
 set(CMAKE_CXX_VISIBILITY_PRESET hidden)
 set(CMAKE_VISIBILITY_INLINES_HIDDEN ON)
-# Where the package looks for the libraries; the wheel gets nothing else from here.
+# The directory from which the Python package loads the libraries. This build installs nothing outside it.
 set(ZOOFLEET_INSTALL_DIR zoofleet/models/ops)
 
 find_package(Threads REQUIRED)
@@ -35,17 +36,18 @@ set(convolution convolution.cpp depthwise.cpp matrix_product.cpp max_pool.cpp po
 add_library(zoofleet_ops SHARED bilinear.cpp correlation.cpp flows.cpp jpeg_headers.cpp label_maps.cpp launchers.cpp
             nms.cpp paste_masks.cpp prototype_masks.cpp resize.cpp resize_batch.cpp rle.cpp roi_align.cpp
             upsampled_argmax.cpp ${convolution})
-# Contraction to fused multiply-add would round differently from one instruction set to the next.
+# Disable fused multiply-add contraction, which would make rounding depend on the instruction set.
 target_compile_options(zoofleet_ops PRIVATE -O3 -ffp-contract=off -fno-math-errno -fno-trapping-math -Wall -Wextra)
-# The convolution is held to a tolerance, not to the bit, and is twice as fast with it.
+# Allow fused multiply-add in the convolution sources, where it doubles the speed. Their results only need to match
+# PyTorch within a tolerance, not bit for bit.
 set_source_files_properties(${convolution} PROPERTIES COMPILE_OPTIONS -ffp-contract=fast)
-# The C++ runtime is linked in and hidden: the library must load beside whichever one torch or conda brought along.
+# Link the C++ runtime statically and hide its symbols, so that it cannot conflict with the one from torch or conda.
 set(link_options -static-libstdc++ -static-libgcc -Wl,-s -Wl,--version-script=${CMAKE_CURRENT_SOURCE_DIR}/exports.map)
 target_link_options(zoofleet_ops PRIVATE ${link_options})
 target_link_libraries(zoofleet_ops PRIVATE Threads::Threads)
 install(TARGETS zoofleet_ops LIBRARY DESTINATION ${ZOOFLEET_INSTALL_DIR})
 
-# For NVRTC, which compiles them on the machine that runs them.
+# Install the CUDA sources, so that NVRTC can compile them at run time.
 file(GLOB device_sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*.cu ${CMAKE_CURRENT_SOURCE_DIR}/*.h)
 install(FILES ${device_sources} DESTINATION ${ZOOFLEET_INSTALL_DIR}/csrc)
 
@@ -64,7 +66,9 @@ if(cuda)
     if(NOT ZOOFLEET_NVCC)
         message(FATAL_ERROR "ZOOFLEET_CUDA is ${ZOOFLEET_CUDA}, but there is no nvcc on PATH; name it with ZOOFLEET_NVCC")
     endif()
-    # Turing to Blackwell, whatever the GPU here, and PTX for what comes after. Blackwell needs nvcc 12.8.
+    # Generate machine code for every GPU architecture from Turing (sm_75) to Blackwell (sm_120) that this nvcc
+    # supports, whichever GPU is installed. Blackwell needs nvcc 12.8 or later. Also embed PTX, which the driver can
+    # compile for newer GPUs.
     execute_process(COMMAND ${ZOOFLEET_NVCC} --list-gpu-code OUTPUT_VARIABLE supported COMMAND_ERROR_IS_FATAL ANY)
     set(architectures)
     foreach(architecture 75 80 86 89 90 100 120)
@@ -74,7 +78,8 @@ if(cuda)
     endforeach()
     list(APPEND architectures -gencode arch=compute_90,code=compute_90)
     set(fatbin ${CMAKE_CURRENT_BINARY_DIR}/zoofleet_ops.fatbin)
-    # As above: a pair of boxes must be decided alike on every device. models/ops/_nvrtc.py has the same options.
+    # Disable fused multiply-add so that non-maximum suppression gives the same result on the GPU as on the CPU. Keep
+    # these options in sync with models/ops/_nvrtc.py, which compiles the same kernels at run time.
     add_custom_command(
         OUTPUT ${fatbin}
         COMMAND ${ZOOFLEET_NVCC} -fatbin -std=c++17 --fmad=false -Werror all-warnings ${architectures}

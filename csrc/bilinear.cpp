@@ -1,5 +1,5 @@
-// Bilinear resizing without antialiasing, in torch's and in OpenCV's arithmetic. Each output pixel reads four
-// input pixels, so shrinking a large image touches little of it.
+// Bilinear resizing without antialiasing, matching the arithmetic of torch or OpenCV. Each output pixel reads
+// only four input pixels, so downscaling skips most of a large image.
 
 #include <algorithm>
 #include <cmath>
@@ -14,13 +14,16 @@ namespace {
 
 constexpr int64_t kColors = 3;
 
-// The byte offsets of the two pixels that an output pixel lies between, and its distance from the first.
+// The two input pixels that one output pixel is interpolated from, along one axis. `first` and `second` are
+// their byte offsets. The output is `(1 - fraction) * first pixel + fraction * second pixel`.
 struct Tap {
     int64_t first, second;
     float fraction;
 };
 
-// `position` maps an output pixel's center to the input, where pixel centers are integers.
+// For an axis that is resized from `length` to `out` pixels, returns the two input pixels to interpolate
+// between for each output pixel. `stride` is the distance between input pixels in bytes. `position(i + 0.5)`
+// must return the center of output pixel i in input coordinates, in which input pixel k is centered at k.
 template <typename Position>
 std::vector<Tap> taps(int64_t length, int64_t out, int64_t stride, const Position& position) {
     std::vector<Tap> all(static_cast<std::size_t>(out));
@@ -62,7 +65,7 @@ void resize_floats(const zoofleet_bilinear_params& p, const uint8_t* image, floa
     }
 }
 
-// The weights of a tap's two pixels, as multiples of 2^-11.
+// The interpolation weights of two neighboring input pixels, in fixed point: 2048 represents 1.0.
 struct Weights {
     int32_t first, second;
 
@@ -70,12 +73,16 @@ struct Weights {
     static int32_t fixed(float weight) { return static_cast<int32_t>(std::nearbyint(weight * 2048)); }
 };
 
-// OpenCV drops these low bits so that its vector code fits into 16 bits.
+// Returns one input row's contribution to a bilinearly interpolated pixel: blends `left` and `right` with the
+// horizontal weights `across`, then multiplies by the row's vertical `weight`. Weights have 11 fractional
+// bits, and the result has 2. The two shifts truncate exactly as OpenCV does, so that the results are
+// identical.
 ZOOFLEET_INLINE int32_t weighted(int32_t left, int32_t right, const Weights& across, int32_t weight) {
     return ((left * across.first + right * across.second) >> 4) * weight >> 16;
 }
 
-// The second half of `weighted` for two rows, and their rounded sum.
+// Vertical pass of the resize: blends two horizontally resized rows into one row of output bytes, with the
+// same fixed-point rounding as OpenCV.
 ZOOFLEET_CLONES void mix_lines(const int16_t* __restrict above, const int16_t* __restrict below,
                                int64_t count, Weights down, uint8_t* __restrict output) {
     const auto first = static_cast<int16_t>(down.first), second = static_cast<int16_t>(down.second);
@@ -87,7 +94,7 @@ ZOOFLEET_CLONES void mix_lines(const int16_t* __restrict above, const int16_t* _
 void resize_fixed(const zoofleet_bilinear_params& p, const uint8_t* image, uint8_t* __restrict output) {
     const auto columns = opencv_taps(p.width, p.out_width, p.column_stride);
     const std::vector<Weights> across(columns.begin(), columns.end());
-    // Neighboring output rows share rows of the image, so each is resized only once.
+    // Adjacent output rows share input rows, so cache the last two horizontally resized rows.
     struct Line {
         const uint8_t* row;
         std::vector<int16_t> values;
@@ -114,7 +121,8 @@ void resize_fixed(const zoofleet_bilinear_params& p, const uint8_t* image, uint8
     }
 }
 
-// Converts samples as FFmpeg does on x86: planes of Y, U and V become planes of R, G and B.
+// Converts `count` pixels from YUV to RGB in place, with the arithmetic of FFmpeg on x86. Afterwards, `y`,
+// `u` and `v` hold red, green and blue.
 ZOOFLEET_CLONES void to_rgb(const zoofleet_yuv_image& image, int64_t count, int16_t* __restrict y,
                             int16_t* __restrict u, int16_t* __restrict v) {
     const auto high = [](int value, int16_t factor) {
@@ -131,7 +139,9 @@ ZOOFLEET_CLONES void to_rgb(const zoofleet_yuv_image& image, int64_t count, int1
     }
 }
 
-// The RGB values of the pixels that one output row is mixed from. Pixels of weight 0 are not converted.
+// Converts from YUV to RGB only the input pixels that one output row of a bilinear resize reads, and holds
+// the results. Each output pixel normally reads a 2x2 square of input pixels. The lower row or the right
+// column of these squares is skipped if its interpolation weight is 0 for the whole output row.
 class YuvRows {
   public:
     YuvRows(const zoofleet_bilinear_params& p, const zoofleet_yuv_image& image,
@@ -151,7 +161,9 @@ class YuvRows {
         if (below_) convert(row.second, values_.data() + below_);
     }
 
-    // One color of the upper or lower, left or right pixels: (out_width).
+    // Returns an array with one input value of channel `color` for each pixel of the current output row. Each
+    // output pixel is interpolated from a 2x2 square of input pixels, and `lower` and `right` select the
+    // corner to return: for example, (false, true) is the top right corner.
     const int16_t* line(int64_t color, bool lower, bool right) const {
         return values_.data() + lower * below_ + color * count_ + right * (count_ - p_.out_width);
     }

@@ -1,9 +1,10 @@
-// The entry points of the convolutions, and the direct method.
+// The entry points for all convolutions, and the kernel for direct (non-Winograd) convolution.
 //
-// A direct convolution is a matrix product with a row for each output pixel. With channels last, the inputs
-// under one row of the kernel are adjacent, so the product reads these segments in place. Only those that
-// cross the left or right edge are copied. If the input is a slice of a wider tensor, each pixel is a
-// segment.
+// A direct convolution is a matrix product in which each row holds the input values under the filter for one
+// output pixel. Unlike im2col, this code does not copy those values into a matrix. It describes each row as a
+// list of pointers to "segments": runs of values that are contiguous in the channels-last input. A segment is
+// normally the pixels under one row of the filter. If the input is a channel slice of a wider tensor, it is a
+// single pixel. Only segments that cross the left or right image edge are copied, to add the zero padding.
 
 #include "convolution.h"
 
@@ -12,11 +13,13 @@
 namespace zoofleet::conv {
 namespace {
 
-constexpr int64_t kBlock = 96;  // pixels that share one pass over the weights
+// Approximate maximum number of output pixels computed together, in one pass over the weights.
+constexpr int64_t kBlock = 96;
 
 class Direct {
   public:
-    // `count` is the most pixels that one call of `convolve` takes.
+    // Allocates the scratch buffers. `count` is the largest number of output pixels that will be requested in
+    // one call of `convolve`.
     Direct(const Call& call, int64_t count)
         : call_(call),
           p_(call.p),
@@ -32,10 +35,14 @@ class Direct {
           zeros_(p_.padding ? segment_ : 0),
           segments_(segment_count_ * block_) {}
 
-    // Writes the output pixels from `begin` to `end`, which are counted through all images, to `target`,
-    // whose pixels are `pitch` apart.
+    // Computes the output pixels [begin, end) and writes them to `target`, `pitch` floats apart. Pixels are
+    // numbered in row-major order over (image, row, column).
     void convolve(int64_t begin, int64_t end, const Target& target, int64_t pitch) {
-        // One product takes `together` segments whole, or `step` terms of one.
+        // Split long dot products over several calls of `multiply`, so that the weights of each call fit in
+        // the cache. The inputs of one output pixel consist of `segment_count_` contiguous runs of `segment_`
+        // floats. If their total is at most `kDepth`, one call handles all runs. Otherwise, each call handles
+        // up to `step` floats of one run. This is repeated for each panel of output channels. `products` is
+        // the total number of calls per block of pixels.
         const int64_t together = packing_.depth <= kDepth ? segment_count_ : 1;
         const int64_t step = round_up(ceil_div(segment_, ceil_div(segment_, kDepth)), kLine);
         const int64_t products =
@@ -44,14 +51,17 @@ class Direct {
             const Target block = target.moved((first - begin) * pitch, (first - begin) * p_.residual_pitch);
             const int64_t rows = std::min(block_, end - first);
             locate(first, rows);
-            // Each product prefetches a part of the next block's input, and of its output or the next
-            // weights.
+            // To hide memory latency, the data for the next block of pixels is prefetched in equal parts, one
+            // part per matrix multiplication of this block. `next` is the input offset at which prefetching
+            // starts. `in_part` and `out_part` are the numbers of input and output floats in each part.
             const int64_t next = lowest_input(first + rows);
             const int64_t in_part = ceil_div(lowest_input(first + 2 * rows) - next, products);
             const int64_t out_part = p_.pool ? 0 : ceil_div(rows * pitch, products);
             Product m{nullptr,     block_,         0,     rows, together, 0, call_.packed, packing_.panel,
                       sums_.get(), packing_.panel, false, {},   {}};
-            // Prefetching whole ranges of a slice would also fetch the channels around it.
+            // If the weights are small enough to stay in the cache, prefetch the output of the next block of
+            // pixels instead of the weights. This requires a contiguous output: in a channel slice of a wider
+            // tensor, the prefetched range would include unrelated channels.
             const bool is_output_ahead = packing_.is_small() && pitch == p_.out_channels;
             m.prefetch_output = !is_output_ahead;
             m.output_pitch = pitch;
@@ -79,21 +89,24 @@ class Direct {
     }
 
   private:
-    // About where the input under the last kernel row of an output pixel begins.
+    // Returns the approximate offset in the input, in floats, of the bottom row of the filter window for
+    // output pixel `pixel`. The offset is used only for prefetching, so it need not be exact or in bounds.
     int64_t lowest_input(int64_t pixel) const {
         const int64_t row = pixel / width_, y = row % height_ * p_.stride + p_.kernel_size - 1 - p_.padding;
         return ((row / height_ * p_.height + y) * p_.width + pixel % width_ * p_.stride) * p_.input_pitch;
     }
 
-    // Finds the segments of `count` output pixels.
+    // Finds the inputs under the filter window for each of the `count` output pixels starting at `first`.
+    // Stores one pointer in `segments_` for each contiguous run of those inputs. Runs that overlap the
+    // padding point to zeros or to a zero-padded copy.
     void locate(int64_t first, int64_t count) {
-        const Params p = p_;  // a copy stays in registers
+        const Params p = p_;  // a local copy can stay in registers
         const int64_t channels = p.in_channels, size = p.kernel_size, taps = taps_, across = size / taps;
         int64_t image = first / (height_ * width_), row = first / width_ % height_, column = first % width_;
         float* edge = edges_.get();
         for (int64_t r = 0; r < count; ++r) {
-            // Most pixels have their whole window inside the image, as do those to their right up to the
-            // edge.
+            // Fast path: if this output pixel's filter window needs no padding, handle it together with the
+            // following pixels of the row that need none either. Their input pointers are evenly spaced.
             const int64_t top = row * p.stride - p.padding, start = column * p.stride - p.padding;
             if (top >= 0 && top + size <= p.height && start >= 0 && start + size <= p.width) {
                 const int64_t run = std::min((p.width - size - start) / p.stride + 1, count - r) - 1;
@@ -104,7 +117,8 @@ class Direct {
                     const float** const found = &segments_[i * block_ + r];
                     for (int64_t k = 0; k < run; ++k) found[k] = segment + k * p.stride * p.input_pitch;
                 }
-                r += run, column += run;  // the last of them takes the general path
+                // Skip to the last of these pixels, which the general code below handles.
+                r += run, column += run;
             }
             for (int64_t j = 0; j < across; ++j) {
                 const int64_t left = column * p.stride - p.padding + j;
@@ -128,7 +142,8 @@ class Direct {
             column = 0;
             if (++row == height_) row = 0, ++image;
         }
-        // The product takes rows in pairs.
+        // The matrix multiplication processes output pixels in pairs. If `count` is odd, add a dummy pixel
+        // that reuses the first pixel's input pointers, so that it reads valid memory.
         for (int64_t i = 0; count % 2 && i < segment_count_; ++i) {
             segments_[i * block_ + count] = segments_[i * block_];
         }
@@ -138,14 +153,18 @@ class Direct {
     const Params& p_;
     const Packing packing_;
     const int64_t height_, width_;
-    const int64_t taps_;  // pixels in a segment
+    // Number of adjacent input pixels that are read as one contiguous run: the filter width, or 1 if the
+    // input is a channel slice of a wider tensor.
+    const int64_t taps_;
     const int64_t segment_, segment_count_, block_;
     const std::unique_ptr<float[], AlignedDelete> sums_, edges_;
     const std::vector<float> zeros_;
-    std::vector<const float*> segments_;  // (segment_count, block)
+    // Pointers to the inputs of the current block of output pixels. Each output pixel reads several
+    // contiguous runs of input values, and `segments_[i * block_ + r]` points to run i of pixel r.
+    std::vector<const float*> segments_;
 };
 
-// One output row of a 3x3 max pooling with stride 2 and padding 1. NaN wins, as in torch.
+// Computes one output row of a 3x3 max pooling with stride 2 and padding 1. NaN propagates, as in torch.
 struct PoolRow {
     const float* lines[3];
     int64_t width, channels, output_pitch;
@@ -159,7 +178,8 @@ struct PoolRow {
         for (const float* line : lines) {
             for (const int64_t column : columns) {
                 const V value = *reinterpret_cast<const V*>(line + column * channels + c);
-                // GCC does not vectorize one selection with both conditions.
+                // Compute the maximum in `most`, and record any NaN in `nan`. A single conditional expression
+                // could do both, but GCC would not vectorize it.
                 most = value > most ? value : most;
                 nan = value == value ? nan : value;
             }
@@ -177,7 +197,9 @@ struct PoolRow {
     }
 };
 
-// Computes pooled rows, counted through all images. Only three rows of the convolution exist at a time.
+// Runs a convolution fused with 3x3 max pooling of stride 2, for the pooled output rows [first_row, end_row).
+// Rows are numbered consecutively through all images of the batch. Only the three convolution rows that the
+// current pooled row needs are kept in memory.
 void convolve_and_pool(const Call& call, int64_t first_row, int64_t end_row) {
     const Params& p = call.p;
     const int64_t height = output_side(p, p.height), width = output_side(p, p.width);
@@ -248,7 +270,8 @@ void convolve(const Call& call, int64_t threads) {
     if (is_winograd(p)) return split(winograd, winograd_tiles(p), 2 * kRows);
     if (p.groups > 1) return split(depthwise, p.batch * height, 32);
     if (p.pool) return split(convolve_and_pool, p.batch * ceil_div(height, 2), 4);
-    // Large weights and unaligned outputs need the prefetching of the direct method.
+    // The specialized 1x1 kernel (`pointwise`) does no prefetching. Use it only if the weights fit in the
+    // cache and the number of output channels is a multiple of 8. Otherwise, use the general kernel.
     const bool is_pointwise =
         p.kernel_size == 1 && p.stride == 1 && !p.padding && Packing(p).is_small() && p.out_channels % 8 == 0;
     split(is_pointwise ? pointwise : convolve_directly, p.batch * height * output_side(p, p.width),

@@ -1,8 +1,8 @@
-// What the methods of convolution share: direct (convolution.cpp), pointwise (pointwise.cpp), Winograd's
+// Code shared by the convolution kernels: direct (convolution.cpp), pointwise (pointwise.cpp), Winograd
 // (winograd.cpp) and depthwise (depthwise.cpp).
 //
-// Vector code is written once over W, the floats in a vector. The compiler splits vectors that are wider than
-// the CPU's, so every W runs on every CPU.
+// SIMD code is templated on W, the number of floats per vector. The compiler splits vectors that are wider
+// than the CPU's registers, so every W runs on every CPU.
 
 #ifndef ZOOFLEET_CONVOLUTION_H_
 #define ZOOFLEET_CONVOLUTION_H_
@@ -19,53 +19,70 @@ namespace zoofleet::conv {
 
 using Params = zoofleet_conv_params;
 
-constexpr int64_t kRows = 6;           // rows of the matrix kernel
-constexpr int64_t kLine = 16;          // floats in a cache line
-constexpr int64_t kDepth = 256;        // most terms of one product, so that its weights stay in the cache
-constexpr int64_t kWeightPlanes = 36;  // of a filter in Winograd's method
+constexpr int64_t kRows = 6;   // rows that the matrix multiplication kernel computes at once
+constexpr int64_t kLine = 16;  // floats in a cache line
+// Maximum inner dimension (dot product length) of one matrix multiplication. Longer dot products are split
+// into several multiplications, so that the weights of each one fit in the cache.
+constexpr int64_t kDepth = 256;
+// Number of weights in a 3x3 filter after the Winograd transform, which expands it to 6x6.
+constexpr int64_t kWeightPlanes = 36;
 
 constexpr int64_t ceil_div(int64_t a, int64_t b) { return (a + b - 1) / b; }
 constexpr int64_t round_up(int64_t a, int64_t b) { return ceil_div(a, b) * b; }
 
-// Splits `count` rows into equal blocks of about `most`, and returns their size, a multiple of kRows.
+// Returns a block size that splits `count` matrix rows into nearly equal blocks of at most `most` rows,
+// rounded up to a multiple of `kRows` (6). For example, count = 100 and most = 96 give 54: two blocks of 54
+// and 46 rows, instead of 96 and 4.
 constexpr int64_t block_size(int64_t count, int64_t most) {
     return round_up(ceil_div(count, ceil_div(count, most)), kRows);
 }
 
-// The output's height or width before pooling.
+// Returns the output height or width, before any pooling, for an input height or width of `side`.
 inline int64_t output_side(const Params& p, int64_t side) {
     return (side + 2 * p.padding - p.dilation * (p.kernel_size - 1) - 1) / p.stride + 1;
 }
 
-// With few channels, Winograd's transforms cost more than the multiplications that they save.
+// Returns whether to use Winograd's algorithm for this convolution. With few channels, its transforms cost
+// more than the multiplications that they save.
 inline bool is_winograd(const Params& p) {
     if (p.groups != 1 || p.kernel_size != 3 || (p.is_direct && p.dilation == 1)) return false;
     const int64_t channels = std::min(p.in_channels, p.out_channels);
-    // Stride 2 saves less. Its largest filters meet small images, where reading four times the weights costs
-    // more.
+    // With stride 2, Winograd saves fewer multiplications, so it needs at least 32 channels to pay off. It
+    // also stops paying off if `in_channels * out_channels` exceeds 100,000: such layers run on small feature
+    // maps, where the time goes into reading the weights, and Winograd's weights are four times as large.
     if (p.stride == 2) return p.dilation == 1 && channels >= 32 && p.in_channels <= 100000 / p.out_channels;
     return p.stride == 1 && p.padding == p.dilation && (p.dilation > 1 || channels >= 16);
 }
 
-// The packed weights: planes of panels (depth, panel), then the bias. Outputs are padded with zeros.
+// Describes the buffer that holds a convolution's weights, rearranged for the kernels. The weights are an
+// array of shape (planes, outputs / panel, depth, panel), and are followed by `outputs` bias values.
+//
+// `planes` is the number of weight matrices: 36 for Winograd, otherwise 1. `depth` is the number of weights
+// per output channel in each matrix. `panel` is the number of output channels that are computed together.
+// `outputs` is the number of output channels, zero-padded to a multiple of `panel`.
 struct Packing {
     explicit Packing(const Params& p)
         : planes(is_winograd(p) ? kWeightPlanes : 1),
           depth(p.in_channels / p.groups * (is_winograd(p) ? 1 : p.kernel_size * p.kernel_size)),
           panel(p.groups > 1 ? p.out_channels : p.lanes * vectors(p)),
           outputs(round_up(p.out_channels, panel)) {}
-    // Sums take 12 of AVX2's 16 registers, or 24 of AVX-512's 32 unless that adds much padding.
+    // Returns how many SIMD vectors of output channels the matrix multiplication computes at once: 2 or 4.
+    // Each vector needs six accumulator registers, so 4 fits only in the 32 registers of AVX-512
+    // (`lanes == 16`). Using 4 pads the output channels to a multiple of 64 instead of 32, so it is chosen
+    // only if that adds at most 1/8 more work.
     static int64_t vectors(const Params& p) {
         return p.lanes == 16 && 8 * round_up(p.out_channels, 64) <= 9 * round_up(p.out_channels, 32) ? 4 : 2;
     }
     int64_t bias() const { return planes * outputs * depth; }
     int64_t size() const { return bias() + outputs; }
-    // Small weights stay in the L2 cache, so it is the images that need prefetching.
+    // Returns whether the packed weights (at most 640 KB) are small enough to stay in the L2 cache, in which
+    // case they need no prefetching.
     bool is_small() const { return size() <= 160000; }
     int64_t planes, depth, panel, outputs;
 };
 
-// The first channel of an output pixel, and of the residual that is added to it, if any.
+// The destination of one output pixel. `output` points to the pixel's first channel. `residual` points to the
+// skip connection values to add to that pixel, or is null if there are none.
 struct Target {
     float* output = nullptr;
     const float* residual = nullptr;
@@ -75,13 +92,15 @@ struct Target {
     }
 };
 
-// One call of zoofleet_conv.
+// The parameters and arrays of one convolution call. `packed` holds the rearranged weights and the bias, and
+// `residual` is an optional skip connection to add to the output.
 struct Call {
     const Params& p;
     const float *input, *packed, *residual;
     float* output;
 
-    // Where an output pixel, counted through all images, is finished.
+    // Returns pointers to output pixel number `pixel` and to its residual (skip connection) values. Pixels
+    // are numbered in row-major order over (image, row, column).
     Target target(int64_t pixel) const {
         return {output + pixel * p.output_pitch, residual ? residual + pixel * p.residual_pitch : nullptr};
     }
@@ -101,30 +120,40 @@ struct Lanes {
     typedef uint32_t Bits __attribute__((vector_size(4 * W)));
 };
 
-// An unrolled loop. Taking K vectors through each step of a calculation together hides its latency.
+// Loops `i` from 0 to K - 1, unrolled. The kernels use it to apply one operation to K independent SIMD
+// vectors in a row, which hides instruction latency.
 #define ZOOFLEET_EACH(i, K) _Pragma("GCC unroll 8") for (int i = 0; i < K; ++i)
 
-// The bounds of clamping. If they were constants, GCC would compare and blend instead of using min and max.
+// Clamping bounds for the activation functions: 0 and 6 for ReLU, ReLU6 and Hardswish, and the input range
+// for sigmoid and SiLU. They are run-time variables because, given constants, GCC emits slower compare and
+// blend instructions instead of min and max.
 struct Limits {
     float zero = 0, six = 6, lowest_logit = -88.7f, highest_logit = 86;
 };
 extern const Limits limits;
 
-// Replaces x with x / (1 + exp(-x)), or for a sigmoid with 1 / (1 + exp(-x)). The relative error is below
+// Applies SiLU, x / (1 + exp(-x)), in place to the `K` SIMD vectors at `x`. If `is_sigmoid` is set, applies
+// the sigmoid, 1 / (1 + exp(-x)), instead. exp is approximated: the relative error of the result is below
 // 1e-6 unless x is very negative.
 template <int W, int K>
 ZOOFLEET_INLINE void apply_logistic(typename Lanes<W>::Vector* x, bool is_sigmoid) {
     using V = typename Lanes<W>::Vector;
     using Bits = typename Lanes<W>::Bits;
-    // Adding 1.5 * 2^23 leaves an integer in the lowest bits, and 127 makes it the exponent of a float.
+    // Adding this constant to a small float t rounds t to the nearest integer n, because floats near
+    // 1.5 * 2^23 (12582912) have no fractional bits. The low bits of the sum then hold n + 127, which is the
+    // float exponent field of 2^n. Shifting them left by 23 therefore gives 2^n.
     constexpr float kRounder = 12582912.0f + 127;
-    // For f from -0.5 to 0.5, 2^f = P(f) / P(-f) with P(f) = kConstant + kLinear f + f^2, fitted for the
-    // least relative error. The quotient costs nothing, because the logistic function divides anyway.
+    // Coefficients for approximating 2^f on [-0.5, 0.5] as P(f) / P(-f), with the polynomial
+    // `P(f) = kConstant + kLinear * f + f^2`. They are fitted to minimize the relative error. The quotient
+    // costs no extra division, because `1 / (1 + a / b)` is computed as `b / (a + b)`.
     constexpr float kConstant = 1 / 0.0399375270, kLinear = 0.346571423 / 0.0399375270;
-    constexpr float kPower = -1.44269504f;  // exp(-x) = 2^(kPower x)
+    // This is -log2(e), so exp(-x) = 2^(kPower * x).
+    constexpr float kPower = -1.44269504f;
     const V zero = {}, lowest = zero + limits.lowest_logit, highest = zero + limits.highest_logit;
     V f[K], rounded[K];
-    ZOOFLEET_EACH(i, K) f[i] = x[i] < lowest ? lowest : x[i];  // there, the power becomes infinity
+    // Clamp x to the range that the exp approximation supports. At the lower bound, exp(-x) overflows to
+    // infinity, so the activation is 0, as intended.
+    ZOOFLEET_EACH(i, K) f[i] = x[i] < lowest ? lowest : x[i];
     ZOOFLEET_EACH(i, K) f[i] = f[i] > highest ? highest : f[i];
     if (is_sigmoid) {
         ZOOFLEET_EACH(i, K) x[i] = zero + 1.0f;
@@ -138,8 +167,9 @@ ZOOFLEET_INLINE void apply_logistic(typename Lanes<W>::Vector* x, bool is_sigmoi
     }
 }
 
-// Adds the residual to N vectors of each of R pixels, and stores their activation. The pixels' outputs are
-// `pitch` apart. NaN stays NaN, as in torch.
+// Applies the activation function to `x`, adds the residual (skip connection) before or after it as `p`
+// specifies, and stores the results at `target`. `x` holds `R` pixels, each with `N` SIMD vectors of `W`
+// channels. The output pixels are `pitch` floats apart. NaN inputs give NaN outputs, as in PyTorch.
 template <int W, int R, int N>
 ZOOFLEET_INLINE void store_activations(const Params& p, typename Lanes<W>::Vector* x, const Target& target,
                                        int64_t pitch) {
@@ -171,7 +201,9 @@ ZOOFLEET_INLINE void store_activations(const Params& p, typename Lanes<W>::Vecto
     ZOOFLEET_EACH(i, K) * reinterpret_cast<V*>(output + i / N * pitch + i % N * W) = x[i];
 }
 
-// Adds the bias to sums that are `sums_row` apart, and continues as `store_activations`.
+// Turns raw convolution sums into outputs: adds the bias, applies the activation and any residual (skip
+// connection), and stores the results at `target`. Handles `R` pixels of `N * W` channels each. The pixels
+// are `sums_row` floats apart in `sums`, and `pitch` floats apart in the output.
 template <int W, int R, int N>
 ZOOFLEET_INLINE void finish_vectors(const Params& p, const float* sums, int64_t sums_row, const float* bias,
                                     const Target& target, int64_t pitch) {
@@ -184,11 +216,14 @@ ZOOFLEET_INLINE void finish_vectors(const Params& p, const float* sums, int64_t 
     store_activations<W, R, N>(p, x, target, pitch);
 }
 
-// `finish_vectors` for any number of channels of one pixel.
+// Turns the raw convolution sums of one pixel into outputs: adds the bias, applies the activation and any
+// residual (skip connection), and stores the results at `target`. `count` is the number of channels, and need
+// not be a multiple of the SIMD width `W`.
 template <int W>
 ZOOFLEET_INLINE void finish(const Params& params, const float* sums, const float* bias, int64_t count,
                             const Target target) {
-    const Params p = params;  // a copy stays in registers
+    // Copy the parameters, so that the compiler can keep them in registers across stores to the output.
+    const Params p = params;
     int64_t k = 0;
     for (; k + 4 * W <= count; k += 4 * W)
         finish_vectors<W, 1, 4>(p, sums + k, 0, bias + k, target.moved(k, k), 0);
@@ -209,13 +244,15 @@ __attribute__((target("avx2,fma"))) void run_avx2(const Step& step) {
 }
 #endif
 
-// Only tests use vectors that are wider than the CPU's, so compile time matters more here than speed.
+// Runs `step` with SIMD vectors of 8 or 16 floats on a CPU whose registers are narrower. The compiler splits
+// each vector operation into several. Only tests take this path, so it is marked cold to reduce compile time.
 template <typename Step>
 __attribute__((cold, noinline)) void run_split(int32_t lanes, const Step& step) {
     lanes == 8 ? step.template run<8>() : step.template run<16>();
 }
 
-// Calls step.run<lanes>(), compiled for the instruction set of that width.
+// Runs a SIMD kernel at a vector width that is chosen at run time. Calls `step.run<W>()` with W = `lanes`,
+// compiled for the matching instruction set: SSE or NEON for 4 floats, AVX2 for 8, and AVX-512 for 16.
 template <typename Step>
 void run(int32_t lanes, const Step& step) {
     if (lanes == 4) return step.template run<4>();  // NEON or SSE
@@ -225,7 +262,8 @@ void run(int32_t lanes, const Step& step) {
     run_split(lanes, step);
 }
 
-// Memory to prefetch during a product. An integer, because it may lie outside any array.
+// A memory range to prefetch during a matrix product. The address is an integer because it may be out of
+// bounds, which would be undefined behavior for a pointer.
 struct Ahead {
     Ahead() = default;
     Ahead(const float* base, int64_t offset, int64_t floats)
@@ -234,27 +272,36 @@ struct Ahead {
     int64_t bytes = 0;
 };
 
-// Prefetches the line that is `offset` floats after `base`, which may lie outside any array.
+// Prefetches the cache line `offset` floats after `base`. The address may be out of bounds.
 ZOOFLEET_INLINE void prefetch(const float* base, int64_t offset) {
     __builtin_prefetch(reinterpret_cast<const void*>(Ahead(base, offset, 0).address), 0, 2);
 }
 
-// sums (rows, panel) = inputs (rows, segments * depth) x weights (segments * depth, panel).
+// Arguments of one matrix multiplication, `sums = inputs x weights`. The shapes are (rows, panel) for `sums`,
+// (rows, segments * depth) for `inputs`, and (segments * depth, panel) for `weights`. `panel` is the number
+// of output channels that are computed. An input row need not be contiguous: it consists of `segments`
+// separate runs of `depth` floats.
 struct Product {
-    const float* const* inputs;  // (segments, pitch): where each segment of each row begins
-    int64_t pitch;               // at least `rows` rounded up to even; these rows are all read and written
-    int64_t offset;              // added to each pointer of `inputs`
+    // The left matrix, as a table of pointers. Each of its rows is stored as several contiguous runs of
+    // floats, and `inputs[s * pitch + r]` points to run s of row r.
+    const float* const* inputs;
+    // Row stride of the pointer table `inputs`, which has one column per matrix row. It must be at least the
+    // number of matrix rows rounded up to an even number, because they are processed in pairs.
+    int64_t pitch;
+    int64_t offset;  // offset in floats that is added to each pointer in `inputs`
     int64_t rows, segments, depth;
     const float* weights;
     int64_t panel;
     float* sums;
     int64_t sums_row;
-    bool resume;  // add to `sums`
-    // Prefetched meanwhile. For each kRows rows: as much as `weights` at most, and a line for every four
-    // terms.
+    bool resume;  // if true, add the product to `sums` instead of overwriting it
+    // Two memory ranges that the caller will need next. The multiplication prefetches them a little at a time
+    // while it computes. `large` is prefetched at up to one cache line per cache line of weights read, and
+    // `small` more slowly, at up to one cache line per four iterations of the dot product loop.
     Ahead large, small;
-    // If `target` is set, `channels` of each row's sums are finished into it. Its rows are `output_pitch`
-    // apart.
+    // Optional final step. If `target.output` is not null, the first `channels` sums of each row get the
+    // bias, the activation and any residual (skip connection) applied, and are stored at `target`. The output
+    // rows are `output_pitch` floats apart.
     const float* bias = nullptr;
     Target target = {};
     int64_t output_pitch = 0, channels = 0;
@@ -267,10 +314,12 @@ int64_t winograd_tiles(const Params& p);
 void winograd_pack(const Params& p, const float* weight, float* packed);
 void winograd(const Call& call, int64_t first_tile, int64_t end_tile);
 
-// Output pixels are counted through all images.
+// Runs a 1x1 convolution for the output pixels [begin, end). Pixels are numbered in row-major order over
+// (image, row, column).
 void pointwise(const Call& call, int64_t begin, int64_t end);
 
-// Output rows are counted through all images.
+// Runs a depthwise convolution for the output rows [first_row, end_row). Rows are numbered consecutively
+// through all images of the batch.
 void depthwise(const Call& call, int64_t first_row, int64_t end_row);
 
 }  // namespace zoofleet::conv

@@ -1,7 +1,9 @@
-// Lookups in the correlation of all pairs of feature vectors, without computing them all, on the CPU.
+// CPU kernel for the correlation lookup of the RAFT optical flow model.
 //
-// Vectors are dense. Each pixel's lookup takes the dot products with the few vectors around its target and
-// mixes them bilinearly.
+// Each pixel of the first feature map has a lookup position in the second one. The kernel computes the dot
+// products of the pixel's feature vector with the vectors in a small window around that position, and
+// interpolates them bilinearly. This avoids storing the dot products of all pairs of pixels. Feature maps are
+// channels-last.
 
 #include "correlation.h"
 
@@ -14,7 +16,9 @@
 namespace zoofleet {
 namespace {
 
-constexpr int64_t kLanes = 64;  // partial sums, in as many registers as keep the adders busy
+// Number of independent partial sums in a dot product. With this many, SIMD additions do not have to wait for
+// each other's results.
+constexpr int64_t kLanes = 64;
 
 template <typename T>
 ZOOFLEET_INLINE T dot(const T* a, const T* b, int64_t count) {
@@ -30,7 +34,8 @@ ZOOFLEET_INLINE T dot(const T* a, const T* b, int64_t count) {
     return sums[0];
 }
 
-// One call's arrays.
+// The inputs of one correlation lookup: two channels-last feature maps, and `coords`, which gives each pixel
+// of `features1` an (x, y) position to look up in `features2`.
 template <typename T>
 struct Maps {
     const zoofleet_correlation_params& p;
@@ -44,11 +49,13 @@ struct Maps {
         const T* xy = coords + image * 2 * pixels() + pixel;
         return make_window(xy[0], xy[pixels()], p);
     }
-    // Offset in features2 of pixel (x, y) of a window.
+    // Returns the offset in `features2` of the feature vector at column `x` and row `y` of `window`. Both are
+    // counted from the window's top left corner.
     int64_t offset2(int64_t image, const Window<T>& window, int64_t x, int64_t y) const {
         return ((image * p.height2 + window.top + y) * p.width2 + window.left + x) * p.channels;
     }
-    // dots (side, side), 0 outside the map.
+    // Computes the dot product of one pixel of `features1` with each pixel of `features2` in the lookup
+    // window. Writes them to `dots`, of shape (side, side), with 0 for pixels outside the feature map.
     ZOOFLEET_INLINE void correlate(int64_t image, int64_t pixel, const Window<T>& window, T* dots) const {
         std::fill(dots, dots + window.side * window.side, T(0));
         for (int64_t y = window.y_begin; y < window.y_end; ++y) {
@@ -77,7 +84,9 @@ ZOOFLEET_INLINE void look_up_inline(const Maps<T>& maps, int64_t image, int64_t 
     }
 }
 
-// The gradients that belong to one pixel of the first map. `grad` are those of its samples.
+// Backward pass for one pixel of `features1`. Writes the gradient of its feature vector to `grad1`, and the
+// gradient of its (x, y) lookup position to `grad_coords`. `grad` points to the pixel's entry in the first
+// channel of the output gradient.
 template <typename T>
 ZOOFLEET_INLINE void backward1_inline(const Maps<T>& maps, int64_t image, int64_t pixel, const T* grad,
                                       T* grad1, T* grad_coords) {
@@ -100,7 +109,8 @@ ZOOFLEET_INLINE void backward1_inline(const Maps<T>& maps, int64_t image, int64_
     grad_coords[(image * 2 + 1) * pixels + pixel] = grad_y;
 }
 
-// Adds what one pixel of the first map gives to the channels [begin, end) of the second.
+// Backward pass with respect to `features2`, for the lookup of one pixel of `features1`. Adds to the gradient
+// `grad2` of every feature vector that the lookup read, but only in the channels [begin, end).
 template <typename T>
 ZOOFLEET_INLINE void backward2_inline(const Maps<T>& maps, int64_t image, int64_t pixel, const T* grad,
                                       int64_t begin, int64_t end, T* grad2) {
@@ -131,7 +141,8 @@ ZOOFLEET_CORRELATION_CLONES(float)
 ZOOFLEET_CORRELATION_CLONES(double)
 #undef ZOOFLEET_CORRELATION_CLONES
 
-// Offset of a pixel's first sample.
+// Returns the offset of the element (image, channel 0, pixel) in the output, whose shape is
+// (batch, samples * samples, pixels).
 template <typename T>
 int64_t samples_of(const Maps<T>& maps, int64_t image, int64_t pixel) {
     const int64_t samples = 2 * maps.p.radius + 1;
@@ -152,7 +163,9 @@ int32_t forward(const zoofleet_correlation_params& p, const void* features1, con
     return ZOOFLEET_OK;
 }
 
-// Each thread owns channels of the second map's gradient, so no two add to one element.
+// Backward pass of the correlation lookup. Lookups of different pixels can add to the same element of
+// `grad2`, the gradient of `features2`. To avoid data races, that work is split among threads by channel
+// instead of by pixel.
 template <typename T>
 int32_t backward(const zoofleet_correlation_params& p, const void* grad_output, const void* features1,
                  const void* features2, const void* coords, int64_t threads, void* grad1, void* grad2,

@@ -1,5 +1,6 @@
-// Lookups in the correlation of all pairs of feature vectors, without computing them all, on a CUDA device: a
-// warp for each pixel, whose lanes share out the channels.
+// CUDA kernels for the correlation lookup of the RAFT optical flow model. They compute the dot products of
+// each pixel of one feature map with a small window of another, without storing the dot products of all pairs
+// of pixels. Each warp handles one pixel, and its threads split the channels.
 
 #include <cstdint>
 
@@ -7,13 +8,14 @@
 #include "kernels.h"
 
 namespace zoofleet {
-// What a warp works on.
+// The work of one warp: one pixel of the first feature map. `vector1` is that pixel's feature vector, `map2`
+// is the second feature map of the same image, and `window` is the region of `map2` to compare it with.
 template <typename T>
 struct CorrelationTask {
     int64_t image, pixel, pixels, lane;
     const T *vector1, *map2;
     Window<T> window;
-    int64_t samples;  // offset of the first one in the output
+    int64_t samples;  // offset in the output array of this pixel's first correlation value
 
     __device__ int64_t offset2(const zoofleet_correlation_params& p, int64_t at) const {
         const int64_t x = at % window.side, y = at / window.side;
@@ -40,7 +42,9 @@ __device__ bool make_task(const zoofleet_correlation_params& p, const T* feature
     return true;
 }
 
-// dots (side, side) in shared memory.
+// Computes the dot product of one pixel's feature vector with each vector in its lookup window in the second
+// feature map. Writes them row by row to `dots` in shared memory, with 0 for positions outside the map. All
+// threads of the warp must call this function.
 template <typename T>
 __device__ void correlate(const zoofleet_correlation_params& p, const CorrelationTask<T>& task, T* dots) {
     for (int64_t at = 0; at < task.window.side * task.window.side; ++at) {
@@ -91,7 +95,7 @@ __device__ void run(const CorrelationSpread<T>& k, Dots<T>& shared) {
         k.grad_coords[(task.image * 2 + 1) * task.pixels + task.pixel] = grad_y;
     }
     __syncwarp();
-    // The correlations are done with; the gradients of the window's pixels take their place.
+    // The dot products are no longer needed, so reuse `dots` for their gradients.
     for (int64_t at = task.lane; at < area; at += kWarp) {
         dots[at] = pixel_gradient(window, own_grad, task.pixels, at % window.side, at / window.side);
     }

@@ -1,4 +1,5 @@
-// What correlation.cpp and correlation.cu share: the window of feature vectors that a lookup reads.
+// Geometry and gradients of a correlation lookup, which compares one feature vector with a square window of
+// another feature map. Shared by correlation.cpp and correlation.cu.
 
 #ifndef ZOOFLEET_CORRELATION_H_
 #define ZOOFLEET_CORRELATION_H_
@@ -14,22 +15,28 @@ namespace zoofleet {
 constexpr int64_t kMaxRadius = 8;
 constexpr int64_t kMaxSide = 2 * kMaxRadius + 2;
 
-// The pixels between which the samples of a lookup lie: `side` x `side` from (left, top) on, of which those
-// in [x_begin, x_end) x [y_begin, y_end), counted from there, lie in the map. All samples have the same
-// weights.
+// The square of `side` x `side` feature map pixels that one correlation lookup reads. Its top left pixel is
+// (left, top). The part inside the feature map is [x_begin, x_end) x [y_begin, y_end), counted from that
+// pixel.
+//
+// The lookup samples a grid of points that are one pixel apart, so all points have the same fractional
+// position. `right_weight` and `lower_weight` are its x and y parts, and serve as the bilinear weights.
 template <typename T>
 struct Window {
     int64_t left, top, side;
     int64_t x_begin, x_end, y_begin, y_end;
     T right_weight, lower_weight;
 
-    // The weights of the four pixels around sample (x, y) from left to right and top to bottom.
+    // Returns the bilinear weight of one of the four pixels around a sampled point. `right` and `lower` are 0
+    // or 1, and select the pixel: (0, 0) is the top left one, and (1, 1) the bottom right one.
     ZOOFLEET_HOST_DEVICE T weight(int64_t right, int64_t lower) const {
         return (right ? right_weight : T(1) - right_weight) * (lower ? lower_weight : T(1) - lower_weight);
     }
 };
 
-// Empty where the position is not finite or nothing of the window lies in the map.
+// Returns the square of pixels in the second feature map that is needed to sample it bilinearly up to
+// `p.radius` pixels away from (x, y). The window is empty if x or y is not finite, or if the whole square
+// lies outside the map.
 template <typename T>
 ZOOFLEET_HOST_DEVICE inline Window<T> make_window(T x, T y, const zoofleet_correlation_params& p) {
     const int64_t side = 2 * p.radius + 2;
@@ -49,8 +56,10 @@ ZOOFLEET_HOST_DEVICE inline Window<T> make_window(T x, T y, const zoofleet_corre
     return window;
 }
 
-// The gradient at pixel (x, y) of the window from that of the samples, which are `stride` apart with the x
-// offset slower.
+// Backward pass of the bilinear interpolation in a correlation lookup. Returns the gradient with respect to
+// the dot product at pixel (x, y) of `window`: a weighted sum of the gradients of the up to four outputs that
+// were interpolated from it. The gradient of the output in column i and row j is
+// `grad[(i * samples + j) * stride]`.
 template <typename T>
 ZOOFLEET_HOST_DEVICE inline T pixel_gradient(const Window<T>& window, const T* grad, int64_t stride,
                                              int64_t x, int64_t y) {
@@ -66,8 +75,10 @@ ZOOFLEET_HOST_DEVICE inline T pixel_gradient(const Window<T>& window, const T* g
     return sum;
 }
 
-// Adds the gradient of the position, from those of the samples and the correlations (side, side) of the
-// window's pixels, row by row.
+// Computes the gradient of one correlation lookup with respect to its (x, y) position, and adds it to
+// `grad_x` and `grad_y`. `grad` holds the gradients of the lookup's outputs, `stride` elements apart. `dots`
+// holds the values that those outputs were interpolated from: one dot product per pixel of `window`, row by
+// row.
 template <typename T>
 ZOOFLEET_HOST_DEVICE inline void position_gradient(const Window<T>& window, const T* grad, int64_t stride,
                                                    const T* dots, T* grad_x, T* grad_y) {

@@ -1,4 +1,4 @@
-// Depthwise convolution: each channel has its own filter, so vectors run along the channels.
+// Depthwise convolution. Each channel has its own filter, so the kernel vectorizes across channels.
 
 #include <vector>
 
@@ -7,10 +7,15 @@
 namespace zoofleet::conv {
 namespace {
 
-constexpr int64_t kPixels = 7;  // outputs that share each load of a weight; divides the usual widths
+// Number of adjacent output pixels computed together, so that each weight is loaded once for all of them.
+// Common feature map widths (7, 14, 28, 56, 112) are multiples of 7.
+constexpr int64_t kPixels = 7;
 
-// One output row. `columns` has `pitch` pointers for each kernel row, to the pixels of the padded input row.
-// If kSize is not 0, it is the kernel's size, kStride is the stride, and the dilation is 1.
+// Computes one output row of a depthwise convolution. `columns[i * pitch + x]` points to the channels of
+// pixel x in the zero-padded input row that lies under filter row i.
+//
+// `kSize` and `kStride` fix the filter size and stride at compile time, and imply a dilation of 1. If `kSize`
+// is 0, all three are read from `params` at run time.
 template <int kSize, int kStride>
 struct DepthwiseRow {
     const Params& params;
@@ -19,7 +24,8 @@ struct DepthwiseRow {
     const float *weights, *bias;
     Target target;
 
-    // Computes kPixels outputs from `x` on, for the W channels from `c` on.
+    // Computes the weighted sums of `kPixels` output pixels starting at column `x`, for the `W` channels
+    // starting at `c`, and writes them to `totals`.
     template <int W>
     ZOOFLEET_INLINE void sum(const Params& p, int64_t x, int64_t c, typename Lanes<W>::Vector* totals) const {
         using V = typename Lanes<W>::Vector;
@@ -27,7 +33,7 @@ struct DepthwiseRow {
         const float* weight = weights + c;
         ZOOFLEET_EACH(r, kPixels) totals[r] = V{};
         if constexpr (kSize > 0) {
-            // Each input is loaded once, and added to every output whose window has it.
+            // Load each input once, and add it to every output whose window contains it.
             for (int i = 0; i < kSize; ++i, weight += kSize * channels) {
                 const float* const* pixels = columns + i * pitch + x * kStride;
                 V factors[kSize];
@@ -54,8 +60,9 @@ struct DepthwiseRow {
         }
     }
 
-    // Writes the outputs from `x` on, for as many whole vectors as there are from channel `c` on. Returns the
-    // first channel that is left.
+    // Computes and stores up to `kPixels` adjacent output pixels, starting at column `x`. Starts at channel
+    // `c` and processes `W` channels (one SIMD vector) at a time, until fewer than `W` remain. Returns the
+    // index of the first unprocessed channel.
     template <int W>
     ZOOFLEET_INLINE int64_t convolve(const Params& p, int64_t x, int64_t c) const {
         using V = typename Lanes<W>::Vector;
@@ -78,14 +85,16 @@ struct DepthwiseRow {
         return c;
     }
 
-    // The channels from `c` on, which fill no wide vector.
+    // Computes the channels from `c` to the end, which are too few to fill a full-width SIMD vector: first
+    // four at a time, then one at a time.
     __attribute__((noinline)) void convolve_rest(const Params& p, int64_t x, int64_t c) const {
         convolve<1>(p, x, convolve<4>(p, x, c));
     }
 
     template <int W>
     ZOOFLEET_INLINE void run() const {
-        const Params p = params;  // a copy stays in registers
+        // Copy the parameters, so that the compiler can keep them in registers across stores to the output.
+        const Params p = params;
         const DepthwiseRow<0, 0> general{params, columns, pitch, width, weights, bias, target};
         for (int64_t x = 0; x < width; x += kPixels) {
             int64_t c = convolve<W>(p, x, 0);

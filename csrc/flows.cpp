@@ -1,4 +1,5 @@
-// Optical flow to the values of its file, and to each pixel's speed, in one pass.
+// Converts optical flow from separate x and y planes to interleaved (x, y) pairs, the layout in which it is
+// saved. The same pass computes each pixel's speed, which is the length of its flow vector.
 
 #include <algorithm>
 #include <cmath>
@@ -22,7 +23,9 @@ ZOOFLEET_INLINE To bit_cast(From from) {
     return to;
 }
 
-// The nearest finite half. Adding a larger power of two makes the processor round to even.
+// Rounds `value` to the nearest finite float16 value (ties to even), and returns it as a float. Float32 has
+// 13 more mantissa bits than float16. Adding a power of two about 2^13 times as large as the value makes the
+// hardware round those bits away, and subtracting it again leaves the rounded value.
 ZOOFLEET_INLINE float rounded(float value) {
     const float magnitude = std::fabs(value) > kMaxHalf ? kMaxHalf : std::fabs(value);
     const uint32_t exponent =
@@ -31,7 +34,8 @@ ZOOFLEET_INLINE float rounded(float value) {
     return std::copysign(magnitude + larger - larger, value);
 }
 
-// The bits of the half that equals a rounded value.
+// Returns the float16 bit pattern of `value`. Does not round: `value` must be exactly representable in
+// float16, or NaN.
 ZOOFLEET_INLINE uint16_t half_bits(float value) {
     const float magnitude = std::fabs(value);
     const uint32_t normal =
@@ -41,7 +45,7 @@ ZOOFLEET_INLINE uint16_t half_bits(float value) {
     return static_cast<uint16_t>((bit_cast<uint32_t>(value) >> 16 & 0x8000) | bits);
 }
 
-// As hypotf computes it.
+// Returns the length of a flow vector. Uses double precision to match hypotf.
 ZOOFLEET_INLINE float speed(double x, double y) { return static_cast<float>(std::sqrt(x * x + y * y)); }
 
 ZOOFLEET_CLONES void row_to_floats(const float* xs, const float* ys, int64_t width, float* __restrict values,

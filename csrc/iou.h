@@ -1,4 +1,5 @@
-// What nms.cpp and nms.cu share: the exact test by which one box suppresses another.
+// Intersection over union (IoU) helpers for non-maximum suppression. The CPU kernel (nms.cpp) and the CUDA
+// kernel (nms.cu) share them, so that both suppress exactly the same boxes.
 
 #ifndef ZOOFLEET_IOU_H_
 #define ZOOFLEET_IOU_H_
@@ -23,7 +24,9 @@ ZOOFLEET_HOST_DEVICE inline T area(const Box<T>& box) {
     return (box.x2 - box.x1) * (box.y2 - box.y1);
 }
 
-// A NaN coordinate makes the area NaN, so the order of the operands of these comparisons does not matter.
+// Returns the area of the intersection of two boxes. NaN coordinates need no special handling here: a box
+// with a NaN coordinate has a NaN area, so the IoU that the caller computes is NaN whatever this function
+// returns.
 template <typename T>
 ZOOFLEET_HOST_DEVICE inline T intersection(const Box<T>& a, const Box<T>& b) {
     const T x1 = a.x1 < b.x1 ? b.x1 : a.x1;
@@ -35,7 +38,8 @@ ZOOFLEET_HOST_DEVICE inline T intersection(const Box<T>& a, const Box<T>& b) {
     return (width > T(0) ? width : T(0)) * (height > T(0) ? height : T(0));
 }
 
-// The largest T that is not above `threshold`: `iou > threshold` in double is `iou > rounded` in T.
+// Returns the largest value of type `T` that does not exceed `threshold`. For any `iou` of type `T`,
+// `iou > round_down<T>(threshold)` is then equivalent to `iou > threshold`, without a conversion to double.
 template <typename T>
 T round_down(double threshold) {
     T rounded = static_cast<T>(threshold);

@@ -1,6 +1,7 @@
-// Finds the size and orientation of ordinary JPEG files (ITU-T T.81, annex B; Exif 2.32, section 4.6).
+// Reads the image size and EXIF orientation from JPEG headers (ITU-T T.81, annex B; Exif 2.32, section 4.6).
 //
-// The files are untrusted. Anything unusual is rejected here, and left to the general decoder.
+// The files are untrusted, so only common, well-formed JPEG variants are accepted. Any other file is reported
+// with a height of 0, and the caller falls back to a general-purpose image decoder.
 
 #include <cstdint>
 #include <string_view>
@@ -17,10 +18,12 @@ constexpr uint32_t kBaseline = 0xC0, kProgressive = 0xC2, kHuffmanTables = 0xC4,
 constexpr uint32_t kOrientationTag = 0x0112, kShort = 3;
 constexpr int64_t kUnusual = -1, kAbsent = 0;
 
-// Each scan is a pass over the image, so a small file with thousands takes seconds. Encoders write about ten.
+// Maximum number of scans in an accepted JPEG file. Each scan is a decoding pass over the image, so a small
+// file with thousands of scans takes seconds to decode. Normal encoders write about ten.
 constexpr int kMaxScans = 32;
 
-// An unsigned integer of `size` bytes. Bytes past the end are 0.
+// Reads an unsigned integer of `size` bytes at offset `at`, big-endian by default. Bytes past the end of
+// `data` count as 0.
 uint32_t number(Bytes data, std::size_t at, std::size_t size, bool little_endian = false) {
     uint32_t value = 0;
     for (std::size_t i = 0; i < size; ++i) {
@@ -30,8 +33,9 @@ uint32_t number(Bytes data, std::size_t at, std::size_t size, bool little_endian
     return value;
 }
 
-// The orientation in the first directory of a TIFF structure, or kAbsent. Decoders disagree on how much of a
-// damaged directory counts, so that is kUnusual.
+// Returns the orientation (1 to 8) from EXIF data, which is stored in TIFF format. Returns `kAbsent` if the
+// first image file directory (IFD) has no orientation tag. Returns `kUnusual` if the data is malformed,
+// because image decoders disagree on how to handle that.
 int64_t exif_orientation(Bytes tiff) {
     constexpr std::size_t kEntry = 12, kTypeSizes[] = {0, 1, 1, 2, 4, 8, 1, 1, 2, 4, 8, 4, 8, 4};
     const bool little_endian = tiff.substr(0, 4) == "II*\0"sv;
@@ -55,7 +59,8 @@ int64_t exif_orientation(Bytes tiff) {
     return orientation;
 }
 
-// Whether a frame header describes 8-bit gray, or color in 4:4:4, 4:2:2, 4:4:0 or 4:2:0.
+// Returns whether a JPEG frame header (SOF segment) describes a common format: 8 bits per sample, and either
+// grayscale or color with 4:4:4, 4:2:2, 4:4:0 or 4:2:0 chroma subsampling.
 bool is_ordinary(Bytes frame) {
     const uint32_t components = number(frame, 5, 1), luma = number(frame, 7, 1);
     const bool is_color = components == 3 && number(frame, 10, 1) == 0x11 && number(frame, 13, 1) == 0x11;

@@ -1,4 +1,5 @@
-// All kernels as one program: what nvcc builds ahead, NVRTC on first use, and the tests for the host.
+// Includes all CUDA kernels in one translation unit. This file is compiled in one of three ways: by nvcc at
+// build time, by NVRTC at run time, or by the tests as ordinary C++ that runs on the CPU.
 
 #include "correlation.cu"
 #include "nms.cu"
@@ -8,7 +9,8 @@
 #include "upsampled_argmax.cu"
 #include "zoofleet_ops.h"
 
-// By this symbol its user knows code of another interface; see zoofleet_ops_abi.
+// Defines an empty kernel named zoofleet_ops_abi_<version>. The Python loader looks up this name to check
+// that the compiled CUDA module has the ABI version that it expects.
 #define ZOOFLEET_ABI_SYMBOL(abi) zoofleet_ops_abi_##abi
 #define ZOOFLEET_DEFINE_ABI(abi) \
     extern "C" __global__ void ZOOFLEET_ABI_SYMBOL(abi)() {}

@@ -1,5 +1,5 @@
-// Every CUDA kernel: its arguments and the grid that it is launched with. launchers.cpp launches what is
-// described here and the .cu files define what it does, for a T that each of them names.
+// One struct per CUDA kernel, with its arguments and launch grid. launchers.cpp launches the kernels. The .cu
+// files implement them and instantiate them for each supported type T.
 
 #ifndef ZOOFLEET_KERNELS_H_
 #define ZOOFLEET_KERNELS_H_
@@ -10,11 +10,14 @@
 #include "iou.h"
 #include "zoofleet_ops.h"
 
-// In the description of a kernel: its name, to which the device's code adds an underscore and T.
+// Defines `kName`, the name of a CUDA kernel, inside the struct that holds its arguments. The launcher
+// appends the element type to find the compiled kernel: for example, "NmsSuppress" becomes
+// "NmsSuppress_float".
 #define ZOOFLEET_NAME(kernel) static constexpr const char* kName = #kernel
 
-// Defines kernel<T> on the device. A function `run` takes its arguments, and its `Shared` memory where it has
-// any.
+// These macros define a __global__ function named <kernel>_<T>, such as RoiAlignPool_float. It takes the
+// argument struct `kernel<T>` and passes it to the matching overload of the device function `run`.
+// ZOOFLEET_SHARED_KERNEL also allocates a `kernel<T>::Shared` in shared memory, and passes that too.
 #ifdef __CUDACC__
 #define ZOOFLEET_KERNEL(kernel, T) \
     extern "C" __global__ void kernel##_##T(zoofleet::kernel<T> arguments) { zoofleet::run(arguments); }
@@ -29,39 +32,49 @@ namespace zoofleet {
 
 constexpr int64_t kWarp = 32;
 
-// Blocks of threads. y is more than 1 for few kernels.
+// Grid dimensions, in thread blocks.
 struct Grid {
     int64_t x, y;
 };
 
-// Returns how many blocks of `size` hold so many items.
+// Returns the number of blocks of `size` needed to hold `items`.
 ZOOFLEET_HOST_DEVICE inline int64_t blocks(int64_t items, int64_t size) { return (items + size - 1) / size; }
 
-// A box in order of falling score, with its class.
+// A box with its class label.
 template <typename T>
 struct Labelled {
     Box<T> box;
     int64_t label;
 };
 
-constexpr int64_t kNmsThreads = 256;             // in a block, and the candidates in a chunk
-constexpr int64_t kNmsWords = kNmsThreads / 64;  // a bit for each of those
-constexpr int64_t kNmsMaxParts = 256;            // a part's number fits into a byte
+// Threads per block in the non-maximum suppression (NMS) kernels. A block processes this many boxes at a
+// time, one per thread.
+constexpr int64_t kNmsThreads = 256;
+constexpr int64_t kNmsWords = kNmsThreads / 64;  // 64-bit words in a bit mask with one bit per thread
+// Maximum number of partitions in non-maximum suppression. Boxes are partitioned by class label, and each
+// partition runs in its own thread block. The limit lets a partition index fit in one byte.
+constexpr int64_t kNmsMaxParts = 256;
 
 struct NmsCounts {
     int64_t of_thread[kNmsThreads];
 };
 
-// The candidates that a block decides on together.
+// Shared memory of one thread block during non-maximum suppression. It holds the current "chunk": the next
+// `kNmsThreads` candidate boxes in order of decreasing score, one per thread.
 template <typename T>
 struct NmsChunk {
     NmsCounts counts;
     Labelled<T> candidates[kNmsThreads];
-    unsigned long long pairs[kNmsThreads][kNmsWords];  // bit j of [i][word]: i suppresses 64 * word + j
-    bool is_left[kNmsThreads];                         // no box of an earlier chunk suppresses it
+    // Bit matrix of overlapping boxes. Bit j of `pairs[i][word]` is set if box `candidates[i]`, provided that
+    // it is kept, suppresses the lower-scoring box `candidates[64 * word + j]`.
+    unsigned long long pairs[kNmsThreads][kNmsWords];
+    // For each candidate box, true if none of the boxes kept before this group of candidates suppresses it.
+    bool is_left[kNmsThreads];
 };
 
-// Assigns each rank, a position in `order`, to the part of its label.
+// First kernel of non-maximum suppression. Boxes with different class labels never suppress each other, so
+// this splits them into `parts` partitions that can be processed independently. `order` lists the box indices
+// by decreasing score, and `part_of[i]` is set to `labels[order[i]] % parts`.
 template <typename T>
 struct NmsDivide {
     ZOOFLEET_NAME(NmsDivide);
@@ -73,8 +86,10 @@ struct NmsDivide {
     Grid grid() const { return {blocks(count, kThreads), 1}; }
 };
 
-// A block for each part, which sets `is_kept` for the ranks that stay. `ranks` and `stays` are scratch
-// memory.
+// Main kernel of non-maximum suppression. Boxes have been split by class label into `parts` partitions, and
+// each thread block processes one partition. `order` lists the box indices by decreasing score, and
+// `part_of[i]` is the partition of box `order[i]`. Sets `is_kept[i]` to 1 if that box is kept. `ranks` and
+// `stays` are scratch arrays of `count` elements.
 template <typename T>
 struct NmsSuppress {
     ZOOFLEET_NAME(NmsSuppress);
@@ -92,7 +107,8 @@ struct NmsSuppress {
     Grid grid() const { return {parts, 1}; }
 };
 
-// Lists the boxes that stay in `keep`, best first, and counts them.
+// Last kernel of non-maximum suppression. Copies each box index `order[i]` for which `is_kept[i]` is set to
+// `keep`, preserving the order (by decreasing score). Writes the number of copied indices to `*kept`.
 template <typename T>
 struct NmsCollect {
     ZOOFLEET_NAME(NmsCollect);
@@ -106,7 +122,8 @@ struct NmsCollect {
     Grid grid() const { return {1, 1}; }
 };
 
-// A thread for each element (rois, channels, pooled_height, pooled_width) of the output.
+// RoIAlign forward pass. Uses one thread per element of the output, whose shape is
+// (rois, channels, pooled_height, pooled_width).
 template <typename T>
 struct RoiAlignPool {
     ZOOFLEET_NAME(RoiAlignPool);
@@ -119,7 +136,7 @@ struct RoiAlignPool {
     Grid grid() const { return {blocks(elements, kThreads), 1}; }
 };
 
-// Adds the gradient; as the pooling, but each thread spreads its element over the input.
+// RoIAlign backward pass. Each thread adds the gradient of one output element to `grad_input`.
 template <typename T>
 struct RoiAlignSpread {
     ZOOFLEET_NAME(RoiAlignSpread);
@@ -132,7 +149,12 @@ struct RoiAlignSpread {
     Grid grid() const { return {blocks(elements, kThreads), 1}; }
 };
 
-// A thread for each column of each mask; zoofleet_ops.h says what `changes` and `ends` are.
+// Resizes masks to their boxes in the image, thresholds them, and finds their 0/1 transitions for run-length
+// encoding. Uses one thread per image column of each mask.
+//
+// The kernel is launched twice. First, with `ends` null, it writes each column's number of transitions to
+// `changes`. Then, given the prefix sums of those numbers in `changes`, it writes each run's end position to
+// `ends`.
 template <typename T>
 struct PasteRuns {
     ZOOFLEET_NAME(PasteRuns);
@@ -145,7 +167,8 @@ struct PasteRuns {
     Grid grid() const { return {blocks(params.masks * params.width, kThreads), 1}; }
 };
 
-// Narrows the rows of an image: narrow (height, out_width, 3).
+// First pass of a resize: resizes each row of `image` to the output width. Writes the intermediate image, of
+// shape (height, out_width, 3), to `narrow`.
 template <typename T>
 struct ResizeNarrowRows {
     ZOOFLEET_NAME(ResizeNarrowRows);
@@ -158,7 +181,9 @@ struct ResizeNarrowRows {
     Grid grid() const { return {blocks(params.height * params.out_width * 3, kThreads), 1}; }
 };
 
-// Weighs narrow rows against each other and looks the result up, as values of size T.
+// Second pass of a resize: resizes the horizontally resized image `narrow` to the output height, and
+// normalizes each resulting byte by looking it up in `table`. Table entries are only copied, so `T` is an
+// unsigned integer with the size of the real output type (uint16_t for float16, uint32_t for float32).
 template <typename T>
 struct ResizeWeighRows {
     ZOOFLEET_NAME(ResizeWeighRows);
@@ -172,7 +197,8 @@ struct ResizeWeighRows {
     Grid grid() const { return {blocks(3 * params.out_height * params.out_width, kThreads), 1}; }
 };
 
-// A thread for each pixel (out_height, out_width) of the output.
+// Upsamples segmentation logits bilinearly, and writes the index of the largest channel at each pixel to
+// `output`. Uses one thread per output pixel.
 template <typename T>
 struct ArgmaxLabelPixels {
     ZOOFLEET_NAME(ArgmaxLabelPixels);
@@ -185,15 +211,18 @@ struct ArgmaxLabelPixels {
     Grid grid() const { return {blocks(params.out_height * params.out_width, kThreads), 1}; }
 };
 
-constexpr int64_t kCorrelationWarps = 4;  // in a block
+constexpr int64_t kCorrelationWarps = 4;  // warps per block
 
-// What a block has for the correlations of each warp's window.
+// Shared memory for the correlation kernels. Each warp handles one pixel of the first feature map, and stores
+// here the dot products of that pixel with a square window of pixels in the second feature map.
 template <typename T>
 struct Dots {
     T of_warp[kCorrelationWarps][kMaxSide * kMaxSide];
 };
 
-// A warp for each pixel of the first image, whose lanes share out the channels.
+// Forward pass of the correlation lookup: computes the dot products of each pixel of `features1` with the
+// pixels of `features2` around the position given in `coords`. Uses one warp per pixel of `features1`, and
+// the warp's threads split the channels.
 template <typename T>
 struct CorrelationLookUp {
     ZOOFLEET_NAME(CorrelationLookUp);
@@ -206,7 +235,8 @@ struct CorrelationLookUp {
     Grid grid() const { return {blocks(params.batch * params.height * params.width, kCorrelationWarps), 1}; }
 };
 
-// The gradients; the warps work as for the lookup.
+// Backward pass of the correlation lookup, with one warp per pixel of `features1`. From the output gradient
+// `grad`, it computes the gradients of `features1`, `features2` and `coords`.
 template <typename T>
 struct CorrelationSpread {
     ZOOFLEET_NAME(CorrelationSpread);

@@ -1,7 +1,9 @@
-// Label maps to the compressed data of their PNG files (RFC 1950 and 1951), and to their pixel counts.
+// Compresses label maps (images with one class index per pixel) to zlib streams for PNG files, and counts the
+// pixels of each label. The formats are specified in RFC 1950 (zlib) and RFC 1951 (DEFLATE).
 //
-// A label nearly always repeats the one to its left or the one above it, so only those two distances are
-// tried, and no hash table is needed. Each map is one block with its own Huffman code.
+// DEFLATE replaces repeated bytes with references to earlier ones. A pixel's label nearly always equals the
+// label to its left or above it, so this encoder looks for repeats only at those two distances, and needs no
+// hash table. Each map becomes one DEFLATE block with a dynamic Huffman code.
 
 #include <algorithm>
 #include <array>
@@ -21,9 +23,14 @@ namespace {
 
 constexpr int kSymbols = 286, kEnd = 256, kMaxBits = 15;
 constexpr int64_t kMinMatch = 3, kMaxMatch = 258, kMaxDistance = 32768;
-constexpr int64_t kAboveGain = 8;  // pixels that pay for the extra bits of the longer distance
+// The encoder can express a run of pixels as a copy of the row above, or as a repeat of the pixel to its
+// left. A copy of the row above takes more bits, so it is chosen only if it covers at least this many more
+// pixels.
+constexpr int64_t kAboveGain = 8;
 
-// A token is a literal byte, or one of these plus a match's length above kMinMatch.
+// Before Huffman coding, the image is a list of integer tokens. A token from 0 to 255 is a literal byte. The
+// token `kLeft + n` repeats the pixel on the left n + 3 times, and `kAbove + n` copies n + 3 pixels from the
+// row above. (3 is DEFLATE's minimum match length.)
 constexpr int kLeft = 256, kAbove = 512;
 
 struct Bits {
@@ -36,7 +43,10 @@ struct Symbol {
     Bits extra;
 };
 
-// Lengths and distances have 2 ** precision symbols for each power of two.
+// Splits a match length or distance into a DEFLATE symbol index and extra bits (RFC 1951, section 3.2.5).
+// `number` is the length or distance minus its minimum value. The symbol encodes the position of the highest
+// set bit and the next `precision` bits (2 for lengths, 1 for distances). The remaining low bits are the
+// extra bits.
 Symbol symbol_of(uint32_t number, int precision) {
     const int extra = std::max(31 - __builtin_clz(number | 1) - precision, 0);
     return {(extra << precision) + static_cast<int>(number >> extra), {number & ((1u << extra) - 1), extra}};
@@ -55,7 +65,9 @@ Bits reversed(uint32_t code, int count) {
     return {value, count};
 }
 
-// The canonical Huffman code of two or more used symbols. Weights are flattened until it is short enough.
+// Returns the canonical Huffman code of each symbol, given the symbol frequencies in `weights`. At least two
+// frequencies must be nonzero. If a code exceeds DEFLATE's limit of 15 bits, all frequencies are halved
+// (rounding up) and the tree is rebuilt, which makes it shallower.
 std::array<Bits, kSymbols> huffman_code(std::array<int64_t, kSymbols> weights) {
     using Node = std::pair<int64_t, int>;
     std::array<int, 2 * kSymbols> depths{};
@@ -96,7 +108,8 @@ int64_t common_length(const uint8_t* a, const uint8_t* b, int64_t most) {
 std::vector<uint16_t> tokens_of(const uint8_t* labels, int64_t height, int64_t width) {
     std::vector<uint16_t> tokens;
     for (int64_t y = 0; y < height; ++y) {
-        tokens.push_back(0);  // the row has no filter
+        // Every PNG row starts with a filter type byte, and 0 means unfiltered.
+        tokens.push_back(0);
         for (int64_t x = 0; x < width;) {
             const uint8_t* here = labels + y * width + x;
             const int64_t most = std::min(width - x, kMaxMatch);
@@ -112,13 +125,17 @@ std::vector<uint16_t> tokens_of(const uint8_t* labels, int64_t height, int64_t w
     return tokens;
 }
 
-// Counts the labels run by run, and returns the Adler-32 checksum of the scanlines.
+// Writes the number of pixels with each label to `pixel_counts`. Returns the Adler-32 checksum that zlib
+// needs, computed over the PNG rows (a zero byte, then the row's labels). For speed, the counts and the
+// checksum are updated once per run of equal labels instead of once per pixel.
 uint32_t count_labels(const uint8_t* labels, int64_t height, int64_t width, int64_t* pixel_counts) {
     constexpr int64_t modulus = 65521;
     int64_t sum = 1, sums = 0;
     std::fill_n(pixel_counts, 256, 0);
     for (const uint8_t* row = labels; row < labels + height * width; row += width) {
-        sums += sum;  // the filter's zero
+        // Update the Adler-32 checksum for the zero byte (the PNG filter type) that starts each row. A zero
+        // leaves the byte sum `sum` unchanged, so only `sums`, the running total of `sum`, grows.
+        sums += sum;
         int64_t start = 0;
         const auto end_run = [&](int64_t last) {
             const int64_t length = last + 1 - std::exchange(start, last + 1), label = row[last];
@@ -146,11 +163,15 @@ std::vector<uint8_t> zlib_stream(const std::vector<uint16_t>& tokens, int64_t wi
         for (; pending.count >= 8; pending.count -= 8, pending.value >>= 8)
             out.push_back(pending.value & 255);
     };
-    put({0b101, 3});  // the last block, with its own codes
+    // DEFLATE block header: this is the final block, and it uses dynamic Huffman codes.
+    put({0b101, 3});
     put({kSymbols - 257, 5});
     put({static_cast<uint32_t>(above.index), 5});
     put({19 - 4, 4});
-    for (int i = 0; i < 19; ++i) put({i < 3 ? 0u : 4u, 3});  // each code length takes 4 bits, without repeats
+    // A DEFLATE header lists the length of each Huffman code, and that list is itself encoded with an
+    // alphabet of 19 symbols. Declare the simplest such encoding: the first three symbols, which stand for
+    // repeats, are unused (0 bits), and the 16 symbols for the lengths 0 to 15 take 4 bits each.
+    for (int i = 0; i < 19; ++i) put({i < 3 ? 0u : 4u, 3});
     for (const Bits& code : codes) put(reversed(code.count, 4));
     for (int i = 0; i <= above.index; ++i) put(reversed(i == 0 || i == above.index, 4));
     for (const int token : tokens) {

@@ -1,5 +1,5 @@
-// The host's half of the CUDA functions: which kernels are launched, in which order. It needs no CUDA to be
-// built, as the caller hands in the driver's functions.
+// Host code that launches the CUDA kernels. It compiles without the CUDA toolkit, because it calls the CUDA
+// driver only through function pointers that the caller passes in.
 
 #include <algorithm>
 #include <cstdint>
@@ -30,7 +30,8 @@ constexpr const char* kSuffix<uint16_t> = "_uint16_t";
 template <>
 constexpr const char* kSuffix<uint32_t> = "_uint32_t";
 
-// What one call enqueues, in order; nothing more after the first error.
+// Enqueues kernel launches and memsets on a CUDA stream. After the first driver error, it skips all further
+// operations, so callers only need to check `status()` at the end.
 class Queue {
   public:
     Queue(const zoofleet_cuda* cuda, void* stream) : cuda_(*cuda), stream_(stream) {}
@@ -39,7 +40,8 @@ class Queue {
     void launch(const Kernel<T>& kernel) {
         const Grid grid = kernel.grid();
         if (error_ || grid.x == 0 || grid.y == 0) return;
-        if (grid.x > INT32_MAX || grid.y > UINT16_MAX) {  // CUDA C++ Programming Guide, Compute Capabilities
+        // Reject grids above the size limits in the CUDA C++ Programming Guide, "Compute Capabilities".
+        if (grid.x > INT32_MAX || grid.y > UINT16_MAX) {
             refused_ = true;
             return;
         }
@@ -88,7 +90,9 @@ int32_t nms(Queue queue, const void* boxes, const int64_t* order, const int64_t*
     return queue.status();
 }
 
-// Launches Kernel<T> with a thread for each element of the output.
+// Launches the forward or backward RoIAlign kernel, as selected by `Kernel`, with one thread per pooled
+// value. `source` and `target` are the feature map and the output in the forward pass. In the backward pass,
+// they are the output gradient and the feature map gradient.
 template <template <typename> class Kernel, typename T>
 int32_t roi_align(Queue queue, const zoofleet_roi_align_params& p, const void* source, const void* rois,
                   void* target) {

@@ -1,4 +1,4 @@
-// The matrix kernel of the direct and the Winograd convolution.
+// The matrix multiplication kernel used by the direct and Winograd convolutions.
 
 #include "convolution.h"
 
@@ -7,7 +7,8 @@ namespace {
 
 constexpr int kUnroll = 4;
 
-// Spreads the prefetches of a range evenly over a product.
+// Prefetches a memory range gradually. The range is divided into `calls` equal steps of at most one cache
+// line, and each call of `next` prefetches one step.
 struct Prefetcher {
     Prefetcher(const Ahead& ahead, int64_t calls)
         : address(ahead.address), step(std::min(ceil_div(ahead.bytes, calls), 4 * kLine)) {}
@@ -34,7 +35,9 @@ ZOOFLEET_INLINE void add_products(const float* const* inputs, int64_t c, const f
     }
 }
 
-// R rows of the product from `first` on, with a panel of N vectors. The sums stay in registers.
+// The register-blocked inner kernel of the matrix multiplication. Computes `R` rows of the result, starting
+// at row `first`, each with `N` SIMD vectors of `W` columns. `large` and `small` prefetch data for later
+// multiplications while it runs.
 template <int W, int N, int R>
 ZOOFLEET_INLINE void multiply_rows(const Product& m, int64_t first, Prefetcher& large, Prefetcher& small) {
     using V = typename Lanes<W>::Vector;
@@ -106,14 +109,18 @@ struct Multiply {
     }
 };
 
-// A step of its own: inlined into the product, it makes the compiler spill the sums.
+// Turns the rows of a matrix product into convolution outputs: adds the bias, applies the activation and any
+// residual (skip connection), and stores them. This runs after the multiplication instead of inside it, where
+// it would force the accumulators out of registers.
 struct FinishRows {
     const Params& params;
     const Product& product;
 
     template <int W>
     ZOOFLEET_INLINE void run() const {
-        const Params p = params;  // copies stay in registers
+        // Copy both structs, so that the compiler can keep their fields in registers across stores to the
+        // output.
+        const Params p = params;
         const Product m = product;
         int64_t r = 0;
         const auto target = [&] { return m.target.moved(r * m.output_pitch, r * p.residual_pitch); };

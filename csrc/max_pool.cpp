@@ -1,11 +1,15 @@
-// Max pooling of channels-last images: first over the rows of each window, and then over its columns.
+// Max pooling of channels-last images. Each output row is computed in two passes: a vertical maximum over the
+// input rows under the pooling window, and then a horizontal maximum over that result.
 
 #include "convolution.h"
 
 namespace zoofleet::conv {
 namespace {
 
-// The maximum of `count` pixels that are `step` floats apart, in each channel. NaN wins, as in torch.
+// Writes the per-channel maximum of `count` pixels to `output`. The pixels start at `first` and are `step`
+// floats apart. Starts at channel `c` and processes `W` channels (one SIMD vector) at a time, until fewer
+// than `W` remain. Returns the index of the first unprocessed channel. Any NaN input gives NaN, as in
+// PyTorch.
 template <int W>
 ZOOFLEET_INLINE int64_t maximum(const float* first, int64_t count, int64_t step, int64_t c, int64_t channels,
                                 float* output) {

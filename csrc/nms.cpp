@@ -1,9 +1,11 @@
-// Non-maximum suppression on the CPU.
+// Greedy non-maximum suppression (NMS) on the CPU.
 //
-// Candidates come in blocks of falling score. Each candidate of a block is first held against all boxes kept
-// so far, which threads do side by side, and the survivors then against those kept within the block, in
-// order. Kept boxes stand in one array for each coordinate, so that the inner loop is a straight run of
-// vector instructions, without a division: that is left to the rare pairs which may be above the threshold.
+// Candidate boxes are processed in blocks, in order of decreasing score. First, several threads compare a
+// block's candidates with the boxes kept from earlier blocks. Then one thread goes through the surviving
+// candidates in order, and compares each with the boxes already kept from the same block.
+//
+// Kept boxes are stored as one array per coordinate, so that the comparison loop vectorizes. That loop avoids
+// the division in the IoU, which is computed exactly only in the rare case that it may exceed the threshold.
 
 #include <algorithm>
 #include <cmath>
@@ -18,10 +20,17 @@
 namespace zoofleet {
 namespace {
 
-constexpr int64_t kBlock = 1024;     // candidates held against the kept boxes at once
-constexpr int64_t kTile = 2048;      // kept boxes that stay in the first-level cache meanwhile
-constexpr int64_t kChunk = 256;      // pairs between two looks at whether the candidate is gone
-constexpr int64_t kPairs = 1000000;  // pairs in a block that are worth another thread
+// Number of candidate boxes processed as one block. Threads split a block's candidates among themselves, and
+// compare them with the boxes kept from earlier blocks.
+constexpr int64_t kBlock = 1024;
+// Candidates are compared with this many previously kept boxes at a time, so that those boxes stay in the L1
+// cache.
+constexpr int64_t kTile = 2048;
+// A candidate box is compared with this many kept boxes in one vectorized loop, before checking whether any
+// of them suppressed it.
+constexpr int64_t kChunk = 256;
+// Number of box comparisons per additional thread. For less work, starting a thread costs more than it saves.
+constexpr int64_t kPairs = 1000000;
 
 template <typename T>
 struct Kept {
@@ -37,11 +46,12 @@ struct Kept {
     int64_t size() const { return static_cast<int64_t>(x1.size()); }
 };
 
-// Whether IoU > threshold, for threshold >= 0, between `box` and any of the kept boxes [begin, end).
+// Returns whether `box` has an IoU above `threshold` (which must be >= 0) with any of the boxes [begin, end)
+// in `kept`.
 //
-// inter >= fl(threshold * joint) follows from fl(inter / joint) > threshold, as rounding is monotonic and no
-// box with a joint area below zero is above a threshold: chunks in which it holds for no pair need no
-// division.
+// Division is slow, so each chunk of boxes is first screened with `intersection >= threshold * union`. Only
+// if a box passes is the exact test, `intersection / union > threshold`, run on the chunk. Floating-point
+// rounding is monotonic, so the screen never rejects a box that would pass the exact test.
 template <typename T>
 ZOOFLEET_INLINE bool suppressed_inline(const Kept<T>& kept, int64_t begin, int64_t end, const Box<T> box,
                                        T threshold) {
@@ -76,7 +86,9 @@ ZOOFLEET_CLONES bool suppressed(const Kept<double>& kept, int64_t begin, int64_t
     return suppressed_inline(kept, begin, end, box, threshold);
 }
 
-// One greedy pass over the boxes order[ranks[i]]; stays[ranks[i]] tells which remain.
+// Runs greedy non-maximum suppression on `count` boxes that have the same class label. `order` lists the
+// indices of all boxes by decreasing score, and box i of this group is `boxes[order[ranks[i]]]`. Sets
+// `stays[ranks[i]]` to 0 if that box is suppressed.
 template <typename T>
 void nms_group(const Box<T>* boxes, const int64_t* order, const int64_t* ranks, int64_t count, T threshold,
                int64_t threads, uint8_t* stays) {

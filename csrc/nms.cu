@@ -1,10 +1,11 @@
-// Non-maximum suppression on a CUDA device, in memory linear in the number of boxes and without waiting for
-// the device.
+// Greedy non-maximum suppression (NMS) on a CUDA device. Memory use is linear in the number of boxes, and the
+// host never waits for the device.
 //
-// Boxes of different labels never suppress each other, and a detector has a label for each class of each
-// image. So the labels are divided into parts, each with a block of threads. A block takes its candidates in
-// chunks of falling score: it holds a chunk against the boxes that it has kept so far, finds which pairs
-// within the chunk suppress, and appends the boxes that stay.
+// Boxes with different labels never suppress each other, and detectors use one label per combination of class
+// and image. The boxes are therefore partitioned by label, and each thread block handles one partition. The
+// block takes its boxes in chunks of one box per thread, in order of decreasing score. For each chunk, it
+// drops the boxes that an already kept box suppresses, resolves overlaps within the chunk, and keeps the
+// rest.
 
 #include <cstdint>
 
@@ -20,7 +21,7 @@ __device__ bool suppresses(const Labelled<T>& better, const Labelled<T>& other, 
     return inter > T(0) && inter / (area(better.box) + area(other.box) - inter) > threshold;
 }
 
-// The calling thread's consecutive share of `count` ranks.
+// Divides `count` boxes evenly among the threads of a block. [begin, end) is the calling thread's range.
 struct NmsShare {
     int64_t begin, end;
 
@@ -32,10 +33,14 @@ struct NmsShare {
 };
 
 struct NmsSum {
-    int64_t before, all;  // of the threads before the calling one, and of the block
+    // When each thread of a block contributes one value, `before` is the sum over the threads with a lower
+    // index than the calling thread (an exclusive prefix sum), and `all` is the sum over all threads.
+    int64_t before, all;
 };
 
-// Adds up one value of each thread. All threads of the block must call it.
+// Sums `value` across the threads of a block. Returns the calling thread's exclusive prefix sum and the
+// block's total. All threads of the block must call this function. `counts` is scratch space in shared
+// memory.
 __device__ inline NmsSum sum_in_block(int64_t value, NmsCounts& counts) {
     counts.of_thread[threadIdx.x] = value;
     __syncthreads();
@@ -56,7 +61,9 @@ __device__ void run(const NmsDivide<T>& k) {
     k.part_of[rank] = static_cast<T>(label % static_cast<unsigned long long>(k.parts));
 }
 
-// Writes which later candidates of a chunk of `size` the calling thread's suppresses.
+// Compares the calling thread's box, `chunk.candidates[i]` with i = threadIdx.x, with the lower-scoring boxes
+// among the `size` candidates. Writes a bit mask to `chunk.pairs[i]`, in which bit j is set if box j has the
+// same label and an IoU above `threshold`.
 template <typename T>
 __device__ void find_pairs(NmsChunk<T>& chunk, int64_t size, T threshold) {
     const int64_t i = threadIdx.x;
@@ -71,8 +78,12 @@ __device__ void find_pairs(NmsChunk<T>& chunk, int64_t size, T threshold) {
     }
 }
 
-// Counts the candidates of a chunk that stay; `before` is -1 if the calling thread's goes. All threads take
-// the same steps, which needs no barrier and takes no longer than for one.
+// Decides which of the candidate boxes in `chunk` to keep. Goes through them by decreasing score, keeps each
+// one that is not yet suppressed, and marks the boxes that it suppresses (its bit mask in `chunk.pairs`).
+//
+// In the result, `all` is the number of kept boxes, and `before` is the index of the calling thread's box
+// among them, or -1 if it was suppressed. All threads run this sequential loop redundantly, which takes no
+// longer than running it on one thread and avoids a barrier.
 template <typename T>
 __device__ NmsSum walk(const NmsChunk<T>& chunk) {
     NmsSum kept{-1, 0};
@@ -91,7 +102,9 @@ __device__ NmsSum walk(const NmsChunk<T>& chunk) {
 
 template <typename T>
 __device__ void run(const NmsSuppress<T>& k, NmsChunk<T>& chunk) {
-    // The parts lie one after the other in `ranks` and `stays`.
+    // Each thread block handles the boxes whose partition, `part_of`, equals its block index. Count those
+    // boxes (`own`) and the boxes of lower-numbered partitions (`earlier`). The latter count is the offset of
+    // this block's slice in the scratch arrays `k.ranks` and `k.stays`.
     const NmsShare share(k.count);
     int64_t earlier = 0, own = 0;
     for (int64_t rank = share.begin; rank < share.end; ++rank) {
@@ -108,7 +121,9 @@ __device__ void run(const NmsSuppress<T>& k, NmsChunk<T>& chunk) {
     Labelled<T>* stays = k.stays + start;
     const int64_t i = threadIdx.x;
     for (int64_t first = 0, kept = 0; first < part.all; first += kNmsThreads) {
-        __syncthreads();  // `ranks` and `stays` are written, and nobody reads the last chunk
+        // Wait until all threads have finished writing to `ranks` and `stays`, which are read below, and have
+        // finished reading the shared memory `chunk`, which is overwritten below.
+        __syncthreads();
         const int64_t size = part.all - first < kNmsThreads ? part.all - first : kNmsThreads;
         bool is_left = i < size;
         if (is_left) {

@@ -1,4 +1,4 @@
-// What NVRTC, which has no standard library, gets for each standard header that the sources include.
+// NVRTC has no standard library, so this file replaces every standard header that the CUDA sources include.
 
 #ifndef ZOOFLEET_NVRTC_STD_H_
 #define ZOOFLEET_NVRTC_STD_H_
@@ -15,7 +15,8 @@ typedef unsigned long long uint64_t;
 #define INT32_MAX 2147483647
 #define NAN __int_as_float(0x7fffffff)
 
-// NVRTC has CUDA's mathematics in the global namespace.
+// NVRTC declares the CUDA math functions only in the global namespace. Make them available in `std` too,
+// because code that is shared with the CPU calls them by those names.
 namespace std {
 using ::ceil;
 using ::fabs;

@@ -1,5 +1,5 @@
-// Threads for one call. They are started and joined within it: a pool would not survive a fork, and OpenMP's
-// would meet torch's own OpenMP runtime in the same process.
+// Threading helpers. Each call starts and joins its own threads, because a thread pool would not survive a
+// fork, and OpenMP would conflict with torch's OpenMP runtime in the same process.
 
 #ifndef ZOOFLEET_PARALLEL_H_
 #define ZOOFLEET_PARALLEL_H_
@@ -15,8 +15,9 @@
 
 #include "zoofleet_ops.h"
 
-// Compiles a function once for each instruction set and picks one at load time; elsewhere the baseline
-// vectorises.
+// ZOOFLEET_CLONES compiles a function three times, for AVX-512, AVX2 and baseline x86-64. The best version
+// for the CPU is selected when the library is loaded. This needs x86-64 and glibc, so elsewhere the macro is
+// empty.
 #if defined(__x86_64__) && defined(__GLIBC__)
 #define ZOOFLEET_CLONES __attribute__((target_clones("arch=x86-64-v4", "arch=x86-64-v3", "default")))
 #else
@@ -26,8 +27,8 @@
 
 namespace zoofleet {
 
-// Calls body(begin, end) on up to `threads` contiguous shares of [0, count). The caller's thread takes the
-// first share, and those for which no thread could be started.
+// Splits [0, count) into up to `threads` contiguous ranges and calls body(begin, end) on them in parallel.
+// The calling thread runs the first range, and any range whose thread could not be started.
 template <typename Body>
 void parallel_for(int64_t threads, int64_t count, const Body& body) {
     const int64_t shares = std::max<int64_t>(1, std::min(threads, count));
@@ -54,7 +55,8 @@ void parallel_for(int64_t threads, int64_t count, const Body& body) {
     }
 }
 
-// Turns what `call` throws into a status.
+// Runs `call` and returns its status code. If it throws, returns an error code instead, because exceptions
+// must not cross the C ABI.
 template <typename Call>
 int32_t guarded(const Call& call) noexcept {
     try {

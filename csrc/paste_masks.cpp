@@ -1,8 +1,9 @@
-// Masks over boxes to run lengths in the image, on the CPU.
+// CPU kernel that resizes low-resolution instance masks to their boxes in the image ("pasting", as in Mask
+// R-CNN), thresholds them and run-length encodes them.
 //
-// COCO counts pixels column by column. A mask is therefore stretched down first, into one line of floats for
-// each of its own columns, and a column of the image is then a weighted sum of two such lines, compared with
-// the threshold. Only pixels of the box are looked at, and no more than one column of them is ever kept.
+// COCO's run-length encoding is column-major, so the output is produced one image column at a time. The mask
+// is first resized vertically. Each image column is then interpolated between two columns of that result,
+// thresholded and encoded. Only pixels inside the box are computed, and the full-size mask is never stored.
 
 #include "paste_masks.h"
 
@@ -42,7 +43,9 @@ class Paster {
     int64_t last_area() const { return encoder_.area(); }
 
   private:
-    // lines_ (side + 3, rows): the mask's columns between zeros, stretched over the rows of the box.
+    // Resizes the square mask, whose side is `p_.side`, vertically to the image rows [down.begin, down.end).
+    // Stores the result column by column in `lines_`. Mask column x becomes column x + 1, because one column
+    // of zeros is added on the left and two on the right as padding for the horizontal interpolation.
     void stretch_down(const float* mask, const Stretch& down) {
         const int64_t rows = down.end - down.begin, side = p_.side;
         lines_.assign(static_cast<std::size_t>((side + 3) * rows), 0.0f);
@@ -75,7 +78,9 @@ class Paster {
     std::vector<uint8_t> bits_;
 };
 
-// What `pasted_extents` computes in models/ops/_masks.py.
+// Writes to `extent` the image pixels that a `side` x `side` mask is resized to: first column, first row,
+// last column and last row. This is `box` enlarged by (side + 2) / side, because the mask gets a one-pixel
+// border of zeros before it is resized. Must match `pasted_extents` in models/ops/_masks.py.
 void extent_of(const float* box, int64_t side, int64_t* extent) {
     const auto whole = [](float x) { return std::fabs(x) < 0x1p63f ? static_cast<int64_t>(x) : INT64_MIN; };
     const auto growth = static_cast<float>(0.5 * static_cast<double>(side + 2) / static_cast<double>(side));
@@ -119,11 +124,14 @@ int32_t zoofleet_paste_batch_to_rle(int64_t count, int64_t side, const float* ma
         std::vector<std::vector<uint8_t>> encoded(static_cast<std::size_t>(count));
         zoofleet::parallel_for(threads, count, [&](int64_t begin, int64_t end) {
             zoofleet_paste_params params{};
-            zoofleet::Paster paste(params);  // it keeps a reference
+            // `paste` keeps a reference to `params`, so it sees the assignments in the loop below.
+            zoofleet::Paster paste(params);
             for (int64_t i = begin; i < end; ++i) {
                 params = params_of(i);
                 const float* mask = masks + i * side * side;
-                int64_t extent[4] = {-1, -1, -1, -1};  // outside the image
+                // `extent` is the pixel rectangle that the mask is pasted into. If the mask contains NaN or
+                // infinity, leave the rectangle outside the image, so that the encoded mask is empty.
+                int64_t extent[4] = {-1, -1, -1, -1};
                 if (std::all_of(mask, mask + side * side, [](float x) { return std::isfinite(x); })) {
                     zoofleet::extent_of(boxes + 4 * i, side, extent);
                 }

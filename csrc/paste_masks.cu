@@ -1,5 +1,6 @@
-// Where masks over boxes change in the image, column by column, on a CUDA device: a thread for each column of
-// each mask. Each pixel is computed where it is needed.
+// CUDA kernel that resizes instance masks to their boxes in the image, thresholds them, and finds their 0/1
+// transitions for run-length encoding. Each thread scans one image column of one mask. Pixels are computed on
+// the fly, so the full-size masks are never stored.
 
 #include <cstdint>
 
@@ -8,7 +9,8 @@
 
 namespace zoofleet {
 
-// One column of a mask in the image; called with a row, it says whether the pixel is above the threshold.
+// One image column of a mask that is resized to its box in the image. `operator()(y)` interpolates the
+// low-resolution `mask` at image row y, and returns whether the value is above `threshold`.
 struct Column {
     const float* mask;
     Stretch down;
@@ -48,7 +50,10 @@ __device__ void run(const PasteRuns<T>& k) {
     if (thread >= p.masks * p.width) return;
     const int64_t mask = thread / p.width, x = thread % p.width;
     const Column column = column_of(p, k.masks, k.extents, mask, x);
-    // A mask has one run more than changes, so that those before it take `mask` places more.
+    // `ends` stores the end position of each run of equal pixels, for all masks back to back. This column's
+    // first slot is the number of 0/1 transitions in all earlier columns of all masks (`changes` is a prefix
+    // sum), plus one per earlier mask for its final run. `ends` is null in the first launch, which only
+    // counts transitions.
     int64_t* end = k.ends ? k.ends + mask + (thread > 0 ? k.changes[thread - 1] : 0) : nullptr;
     bool before = x > 0 && p.height > 0 && column_of(p, k.masks, k.extents, mask, x - 1)(p.height - 1);
     int64_t found = 0;

@@ -1,4 +1,5 @@
-// What paste_masks.cpp and paste_masks.cu share: where the pixels of an image lie in a pasted mask.
+// Coordinate mapping and interpolation for "pasting" a mask: resizing a low-resolution instance mask to its
+// box in the image. Shared by the CPU kernel (paste_masks.cpp) and the CUDA kernel (paste_masks.cu).
 
 #ifndef ZOOFLEET_PASTE_MASKS_H_
 #define ZOOFLEET_PASTE_MASKS_H_
@@ -11,14 +12,20 @@
 
 namespace zoofleet {
 
-// One axis of one mask: `side` samples with one zero on either side, stretched over the pixels [first, end).
+// Describes how one axis of a low-resolution mask is resized to its box in the image. The mask has `side`
+// values along the axis, and is padded with one zero at each end. `scale` is the number of mask values per
+// image pixel.
 struct Stretch {
-    int64_t first, begin, end;  // [begin, end) is what of it lies in the image
+    // The resized mask starts at image pixel `first`, which may be outside the image. [begin, end) is the
+    // range of pixels that it covers inside the image.
+    int64_t first, begin, end;
     int64_t side;
     float scale;
 };
 
-// Sums wrap as torch's do: a coordinate that no int64 holds leaves nothing in the image.
+// Returns the mapping that resizes a mask axis of `side` values to the image pixels `first` through `last`,
+// inclusive. `length` is the image size along that axis. The sums use unsigned integers, so that extreme
+// coordinates wrap around like PyTorch's int64 arithmetic instead of causing undefined behavior.
 ZOOFLEET_HOST_DEVICE inline Stretch make_stretch(int64_t first, int64_t last, int64_t length, int64_t side) {
     const int64_t wide =
         static_cast<int64_t>(static_cast<uint64_t>(last) - static_cast<uint64_t>(first) + 1u);
@@ -26,13 +33,15 @@ ZOOFLEET_HOST_DEVICE inline Stretch make_stretch(int64_t first, int64_t last, in
     const int64_t stop = static_cast<int64_t>(static_cast<uint64_t>(first) + static_cast<uint64_t>(span));
     const int64_t begin = first < 0 ? 0 : first;
     const int64_t end = stop > length ? length : stop;
-    // torch divides a number by a tensor in these two steps.
+    // Compute (side + 2) / span as (1 / span) * (side + 2). PyTorch divides a scalar by a tensor in this way,
+    // so the rounding is identical.
     const float scale = 1.0f / static_cast<float>(span) * static_cast<float>(side + 2);
     return Stretch{first, begin, end < begin ? begin : end, side, scale};
 }
 
-// The samples `low` and `low + 1` between which a pixel lies, with their weights; 0 and side + 1 are the
-// zeros.
+// The two mask values that an image pixel is interpolated from along one axis: their indices, `low` and
+// `low + 1`, and their weights. The indices refer to the mask after padding it with one zero at each end, so
+// index 1 is the first real value.
 struct Between {
     int32_t low;
     float low_weight, high_weight;
@@ -51,8 +60,9 @@ ZOOFLEET_HOST_DEVICE inline Between locate(const Stretch& axis, int64_t pixel) {
     return Between{static_cast<int32_t>(low), closeness(source, low), closeness(source, low + 1.0f)};
 }
 
-// Products of floats are exact in double, so the sum is rounded once, fused or not: every device and matrix
-// product decides a pixel on the threshold alike.
+// Returns `low_weight * low + high_weight * high`, computed in double precision. The product of two floats is
+// exact in double, so the result is the same whether or not the compiler uses fused multiply-add. A mask
+// pixel near the threshold is therefore classified identically on every device.
 ZOOFLEET_HOST_DEVICE inline float mix(float low_weight, float low, float high_weight, float high) {
     return static_cast<float>(static_cast<double>(low_weight) * static_cast<double>(low) +
                               static_cast<double>(high_weight) * static_cast<double>(high));

@@ -1,14 +1,19 @@
-// 1x1 convolution with small weights. Its sums are short, so the general product would spend much of its time
-// on finding rows and on storing and loading sums. Here they go from registers straight to the output.
+// A specialized kernel for 1x1 convolutions with few weights. Their dot products are short, so the general
+// kernel (convolution.cpp) would spend much of its time building tables of input pointers and passing sums
+// through a scratch buffer. This kernel writes the results from registers directly to the output.
 
 #include "convolution.h"
 
 namespace zoofleet::conv {
 namespace {
 
-constexpr int64_t kBlock = 48;  // pixels whose input stays in the L1 cache while the panels pass
+// Number of pixels processed as one block. It is small enough that a block's inputs stay in the L1 cache
+// while all of its output channels are computed.
+constexpr int64_t kBlock = 48;
 
-// Computes the first M vectors of a panel of N, for the kRows pixels at `rows`.
+// Computes the 1x1 convolution sums of `kRows` pixels, for `M` SIMD vectors of `W` output channels each.
+// `rows[r]` points to the `depth` input channels of pixel r. `weights` has shape (depth, N * W), and only its
+// first `M * W` columns are used. Writes the results to `sums`, as (kRows, M) vectors.
 template <int W, int N, int M>
 ZOOFLEET_INLINE void sum_tile(const float* const* rows, int64_t depth, const float* weights,
                               typename Lanes<W>::Vector* sums) {
@@ -26,8 +31,9 @@ ZOOFLEET_INLINE void sum_tile(const float* const* rows, int64_t depth, const flo
     }
 }
 
-// The output channels from `channel` on of the pixels from `begin` to `end`: M whole vectors of a panel of N.
-// The number of pixels is a multiple of kRows.
+// Fast path of the 1x1 convolution, for a pixel range [begin, end) whose length is a multiple of `kRows`, the
+// number of pixels computed at once. Computes and stores `M` full SIMD vectors of output channels, starting
+// at `channel`. The weights are stored in groups of `N` vectors of output channels, and `M` is at most `N`.
 template <int N, int M>
 struct WholeTiles {
     const Call& call;
@@ -39,7 +45,9 @@ struct WholeTiles {
         if constexpr (N == 2 || W == 16) {
             using V = typename Lanes<W>::Vector;
             constexpr int kTogether = kRows / M < 2 ? 2 : kRows / M;
-            const Params p = call.p;  // a copy stays in registers
+            // Copy the parameters, so that the compiler can keep them in registers across stores to the
+            // output.
+            const Params p = call.p;
             const float* const weights = call.packed + channel * p.in_channels;
             for (int64_t pixel = begin; pixel < end; pixel += kRows) {
                 const float* rows[kRows];
@@ -58,7 +66,9 @@ struct WholeTiles {
     }
 };
 
-// As `WholeTiles`, for any number of pixels and for a panel with any number of channels.
+// Slow path of the 1x1 convolution, for leftover pixels and channels. Computes and stores up to `N` SIMD
+// vectors of output channels, starting at `channel`, for the pixels [begin, end). The number of pixels is
+// arbitrary, and the channels need not fill the vectors.
 template <int N>
 struct PartialTiles {
     const Call& call;
@@ -68,7 +78,9 @@ struct PartialTiles {
     template <int W>
     ZOOFLEET_INLINE void run() const {
         if constexpr (N == 2 || W == 16) {
-            const Params p = call.p;  // a copy stays in registers
+            // Copy the parameters, so that the compiler can keep them in registers across stores to the
+            // output.
+            const Params p = call.p;
             const int64_t count = std::min<int64_t>(N * W, p.out_channels - channel);
             for (int64_t pixel = begin; pixel < end; pixel += kRows) {
                 const float* rows[kRows];

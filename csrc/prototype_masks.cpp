@@ -1,6 +1,8 @@
-// YOLO's masks, which are weighted sums of an image's prototypes, to run lengths in the image.
+// Computes YOLO instance masks at the image's resolution, and run-length encodes them. YOLO predicts a few
+// low-resolution basis masks ("prototypes") per image, and each instance mask is a weighted sum of them.
 //
-// Only the cells under a box are summed. They are stretched down, and then across, one column at a time.
+// The sum is computed only for the prototype pixels ("cells" in this file) under the instance's box. It is
+// then upsampled vertically, and finally horizontally, one image column at a time.
 
 #include <algorithm>
 #include <cmath>
@@ -15,15 +17,17 @@
 namespace zoofleet {
 namespace {
 
-constexpr int64_t kBlock = 32;  // lines are padded to whole blocks, so that loops have no scalar tail
-constexpr int64_t kGroup = 32;  // masks that share one pass over the prototypes
+// Rows and columns are padded to a multiple of this many values, so that vectorized loops have no remainder.
+constexpr int64_t kBlock = 32;
+constexpr int64_t kGroup = 32;  // maximum number of masks computed per pass over an image's prototypes
 constexpr int kPixelsPerCell = 4;
 
 int64_t padded(int64_t count) { return (count + kBlock - 1) / kBlock * kBlock; }
 
 struct Tap {
     int64_t low, high;
-    float weight;  // of `high`
+    // Weight of the value at index `high` in a linear interpolation. The value at `low` gets `1 - weight`.
+    float weight;
 };
 
 Tap tap_at(int64_t pixel, float origin, float step, int64_t samples) {
@@ -33,13 +37,18 @@ Tap tap_at(int64_t pixel, float origin, float step, int64_t samples) {
     return {low, std::min(low + 1, samples - 1), position - static_cast<float>(low)};
 }
 
-// A pixel lies between two samples of the enlarged content, and each of those between two cells.
+// Describes how to interpolate one image pixel from a low-resolution mask, along one axis. The mask is
+// resized twice: first to an intermediate resolution, and then to the image.
+//
+// The image pixel is `(1 - weight) * a + weight * b`, where a and b are adjacent intermediate pixels. `low`
+// gives the two mask pixels and the weight from which a is interpolated, and `high` does the same for b.
 struct Taps {
     Tap low, high;
     float weight;
 };
 
-// The pixels [begin, end) of a box along one axis, which need the cells [first, stop).
+// Maps one axis of a detection box from the image to the low-resolution mask. The box covers the image pixels
+// [begin, end). Interpolating those pixels reads the mask pixels [first, stop).
 struct Axis {
     Axis(float from, float to, int64_t length, double edge, double far_edge, int factor, int64_t cell_count)
         : cells(cell_count),
@@ -69,11 +78,16 @@ struct Axis {
 
 struct Window {
     Axis across, down;
-    int64_t offset;  // of its logits (down.stop - down.first, stride)
+    // Start of this box's low-resolution mask logits in the buffer that all boxes share (`Masker::logits_`).
+    // They are stored row by row, `stride()` floats apart.
+    int64_t offset;
     int64_t stride() const { return padded(across.stop - across.first); }
 };
 
-// The padding is cut off at the coarsest resolution at which it ends between two cells.
+// Returns the factor by which a low-resolution mask is upsampled before its letterbox padding is cropped off.
+// `edges` holds the four crop coordinates, in mask pixels, and they may be fractional. Returns 1 or 2 if
+// multiplying by that factor makes all four whole numbers. Otherwise returns `kPixelsPerCell` (4), which
+// upsamples the mask to the resolution of the model's input.
 int factor_of(const double* edges) {
     for (const int factor : {1, 2}) {
         const auto is_whole = [&](double edge) { return edge * factor == std::floor(edge * factor); };
@@ -100,7 +114,9 @@ ZOOFLEET_CLONES void weigh(const float* __restrict lines, int64_t stride, const 
 
 ZOOFLEET_INLINE float lerp(float low, float high, float weight) { return low + weight * (high - low); }
 
-// Interpolates between lines of `count` values, the first of which belongs to the cell `first`.
+// Computes one upsampled row of `count` mask logits from four low-resolution rows. Blends the two rows that
+// `t.low` selects, blends the two that `t.high` selects, and then blends both results with `t.weight`. Row i
+// starts at `lines + (i - first) * count`. Given transposed data, this upsamples columns in the same way.
 ZOOFLEET_CLONES void blend(const float* lines, int64_t first, int64_t count, Taps t, float* __restrict out) {
     const float *a = lines + (t.low.low - first) * count, *b = lines + (t.low.high - first) * count;
     const float *c = lines + (t.high.low - first) * count, *d = lines + (t.high.high - first) * count;
@@ -123,7 +139,9 @@ class Masker {
   public:
     explicit Masker(const zoofleet_prototype_params& params) : p_(params) {}
 
-    // Computes the logits under `count` boxes of one image.
+    // Computes the low-resolution mask logits inside each of `count` boxes of one image. A box's logits are
+    // the sum of the image's `prototypes` (basis masks), weighted by the box's `coefficients`. Stores them in
+    // `logits_`, for `encode` to read.
     void sum(const float* prototypes, const int64_t* size, const double* edges, const float* coefficients,
              const float* boxes, int64_t count) {
         const int factor = factor_of(edges);
@@ -138,8 +156,10 @@ class Masker {
         const int64_t stride = p_.width + kBlock;
         float *logits = at_least(logits_, total), *lines = at_least(lines_, (p_.channels + 1) * stride);
         for (int64_t y = 0; y < p_.height; ++y) {
-            bool is_gathered =
-                false;  // in place, the channels of a row would evict each other from the cache
+            // When the first box needs row `y`, copy that row of every prototype channel into the compact
+            // buffer `lines`. Reading `prototypes` directly would be slower: its channels are a whole plane
+            // apart, so they tend to map to the same CPU cache sets and evict each other.
+            bool is_gathered = false;
             for (int64_t i = 0; i < count; ++i) {
                 const Window& w = windows_[i];
                 if (y < w.down.first || y >= w.down.stop) continue;
@@ -153,7 +173,9 @@ class Masker {
         }
     }
 
-    // Writes the runs of one of those boxes.
+    // Upsamples one box's mask logits to the image, thresholds them at 0, and passes the result to the
+    // run-length `encoder`. The logits must have been computed by the latest call of `sum`, and `index`
+    // selects one of that call's boxes. `size` is the image's (height, width).
     void encode(int64_t index, const int64_t* size, RunEncoder& encoder) {
         const Window& w = windows_[index];
         const int64_t rows = w.down.end - w.down.begin, cells = w.across.stop - w.across.first;
@@ -201,7 +223,8 @@ int32_t zoofleet_prototype_masks_to_rle(const zoofleet_prototype_params* params,
                                         int64_t* offsets) {
     using zoofleet::all_within;
     const zoofleet_prototype_params& p = *params;
-    constexpr int64_t most = 1 << 20;  // float32 holds every index of a sample
+    // Upper limit on prototype sizes and crop coordinates, so that every pixel index is exact in float32.
+    constexpr int64_t most = 1 << 20;
     if (std::min({p.masks, p.images, p.channels, capacity}) < 0 || std::min(p.height, p.width) < 1 ||
         std::max(p.height, p.width) > most || !all_within(sizes, 2 * p.images, 1, INT32_MAX) ||
         !all_within(edges, 4 * p.images, -most, most) || !all_within(images, p.masks, 0, p.images - 1) ||

@@ -1,8 +1,9 @@
-// Resizing and normalising bytes on the CPU, with the arithmetic of Pillow's resampling.
+// CPU kernels that resize and normalize uint8 images, matching the arithmetic of Pillow's resampling.
 //
-// Each thread makes a share of the output's rows. It first narrows the rows of the image that those need: 16
-// rows are transposed, so that the taps of an output column apply to 16 rows at once. Then it weighs narrow
-// rows against each other, and stores the resulting bytes or their normalised values.
+// Each thread produces a range of output rows, in two passes. The horizontal pass resizes the required input
+// rows to the output width, and stores them in a buffer named `narrow`. It transposes 16 rows at a time, so
+// that SIMD instructions can apply the same filter weight to all 16. The vertical pass computes each output
+// row as a weighted sum of rows of `narrow`, and optionally normalizes the bytes with a lookup table.
 
 #include "resize.h"
 
@@ -22,7 +23,8 @@ namespace zoofleet {
 namespace {
 
 constexpr int64_t kRows = 16;
-constexpr int64_t kShare = 1 << 16;  // bytes of the image that are worth another thread
+// Number of input bytes per additional thread. For less work, starting a thread costs more than it saves.
+constexpr int64_t kShare = 1 << 16;
 
 // An image whose pixels are three adjacent bytes. The strides are in bytes.
 struct View {
@@ -40,11 +42,14 @@ ZOOFLEET_INLINE void zip(const uint8_t* __restrict a, const uint8_t* __restrict 
     }
 }
 
-// block (width * 3, kRows) from the first `rows` rows of the image; the last of them fills the rest.
+// Transposes the first `rows` rows of the image into `block`, of shape (width * 3, kRows). If there are fewer
+// than `kRows` rows, the last one is repeated.
 ZOOFLEET_INLINE void transpose(View image, int64_t rows, int64_t width, uint8_t* __restrict block) {
     const uint8_t* starts[kRows];
     for (int64_t r = 0; r < kRows; ++r) starts[r] = image.at(std::min(r, rows - 1), 0);
-    constexpr int64_t kRun = 64;  // pixels: four rounds of zips, which vectorise, transpose so many at once
+    // Number of pixels per row that the fast loop below transposes at once. It transposes 16 rows by
+    // interleaving their bytes (`zip`) in four rounds, which the compiler can vectorize.
+    constexpr int64_t kRun = 64;
     constexpr int64_t n = kRun * kChannels;
     int64_t x = 0;
     for (; image.column_stride == kChannels && x + kRun <= width; x += kRun) {
@@ -63,7 +68,9 @@ ZOOFLEET_INLINE void transpose(View image, int64_t rows, int64_t width, uint8_t*
     }
 }
 
-// narrow (rows, out_width * 3) from the first `rows` rows of the image.
+// Horizontal pass of the resize: resizes the first `rows` rows of the image to the output width, and writes
+// them to `narrow`, of shape (rows, out_width * 3). Output column x is a weighted sum of `p.column_taps`
+// input columns, starting at column `firsts[x]`. `block` is scratch memory.
 ZOOFLEET_CLONES void narrow_rows(const zoofleet_resize_params& p, View image, int64_t rows,
                                  const int32_t* firsts, const int32_t* weights, uint8_t* __restrict block,
                                  uint8_t* __restrict narrow) {
@@ -87,7 +94,9 @@ ZOOFLEET_CLONES void narrow_rows(const zoofleet_resize_params& p, View image, in
     }
 }
 
-// One output row, as bytes (out_width * 3), from the narrow rows that start at `narrow`.
+// Vertical pass of the resize: computes one output row as a weighted sum of `p.row_taps` consecutive rows.
+// These have already been resized horizontally, and `narrow` points to the first one. Writes `out_width * 3`
+// values to `bytes`. `sums` is scratch memory.
 ZOOFLEET_CLONES void weigh_rows(const zoofleet_resize_params& p, const uint8_t* narrow,
                                 const int32_t* weights, int32_t* __restrict sums, uint8_t* __restrict bytes) {
     const int64_t line = p.out_width * kChannels;
@@ -108,7 +117,7 @@ void look_up(const zoofleet_resize_params& p, const uint8_t* bytes, const T* tab
     }
 }
 
-// Calls store(y, bytes) with each of the output rows [begin, end).
+// Computes the rows [begin, end) of the resized image, and passes each one to `store(y, bytes)`.
 template <typename Store>
 void resize(const zoofleet_resize_params& p, const zoofleet_resize_taps& taps, View image, int64_t begin,
             int64_t end, const Store& store) {
@@ -153,7 +162,8 @@ int32_t resize_threaded(const zoofleet_resize_params& p, const zoofleet_resize_t
     return ZOOFLEET_OK;
 }
 
-// The weight at a distance from the centre: the triangle's, or that of Keys' cubic with a = -0.5.
+// Evaluates the resampling filter at `distance` from its center. The filter is a triangle for bilinear
+// resizing, and Keys' cubic kernel with a = -0.5 for bicubic resizing.
 double filter(double distance, bool bicubic) {
     const double x = std::fabs(distance), a = -0.5;
     if (!bicubic) return x < 1 ? 1 - x : 0;
@@ -161,7 +171,8 @@ double filter(double distance, bool bicubic) {
     return x < 2 ? (((x - 5) * x + 8) * x - 4) * a : 0;
 }
 
-// The pixels [begin, end) that an output pixel reads.
+// The range [begin, end) of input pixels along one axis that the resampling filter reads for one output
+// pixel.
 struct Window {
     double center, stretch;
     int64_t begin, end;
@@ -180,7 +191,9 @@ struct Window {
     }
 };
 
-// The taps of an axis, counted from `origin`, the first of the `length` pixels that they read.
+// Resampling weights for one axis of a resize. Output pixel i is a weighted sum of `count` consecutive input
+// pixels, starting at pixel `origin + firsts[i]`. Its weights start at `weights[i * count]`. The whole output
+// reads only the input pixels [origin, origin + length).
 struct Taps {
     int64_t count, origin, length;
     std::vector<int32_t> firsts, weights;
@@ -200,7 +213,8 @@ bool is_whole(const zoofleet_resize_axis& axis) {
     return axis.out == axis.full && axis.start == 0 && axis.count == axis.full;
 }
 
-// In strips where rows are not contiguous, so that a rotated image stays in the cache.
+// Copies an RGB image to contiguous memory. If the pixels of a row are not adjacent in the source, as in a
+// rotated view, the image is copied in vertical strips of 64 pixels for better cache locality.
 void copy(View image, int64_t height, int64_t width, uint8_t* __restrict output) {
     const int64_t strip = image.column_stride == kChannels ? width : 64;
     for (int64_t left = 0; left < width; left += strip) {
@@ -254,7 +268,8 @@ int64_t zoofleet_resize_axis_taps(const zoofleet_resize_axis* axis, int32_t* fir
     for (int64_t i = 0; firsts != nullptr && i < axis->count; ++i) {
         const int64_t index = axis->start + i;
         const zoofleet::Window window(*axis, index);
-        // Windows at the far edge are shorter: they begin earlier, with zeros.
+        // Every output pixel reads exactly `taps` consecutive input pixels, starting at `first`. If that
+        // range would extend past the end of the image, move it back. The extra pixels get a weight of 0.
         const int64_t first = std::min(window.begin, axis->full - taps);
         firsts[i] = static_cast<int32_t>(first);
         std::fill_n(weights + i * taps, taps, 0);

@@ -1,5 +1,5 @@
-// Resizing and normalising bytes on a CUDA device, with the arithmetic of Pillow's resampling: one kernel
-// narrows the rows of the image, a thread for each byte, and one weighs narrow rows against each other.
+// CUDA kernels that resize and normalize uint8 images, matching the arithmetic of Pillow's resampling. One
+// kernel does the horizontal pass and one the vertical pass, each with one thread per output value.
 
 #include <cstdint>
 

@@ -1,4 +1,5 @@
-// What resize.cpp and resize.cu share: Pillow's fixed-point arithmetic.
+// Constants and helpers for resizing images with the same fixed-point arithmetic as Pillow. Shared by the CPU
+// kernels (resize.cpp) and the CUDA kernels (resize.cu).
 
 #ifndef ZOOFLEET_RESIZE_H_
 #define ZOOFLEET_RESIZE_H_
@@ -11,8 +12,8 @@
 namespace zoofleet {
 
 constexpr int64_t kChannels = 3;
-constexpr int64_t kLevels = 256;  // of a byte
-constexpr int32_t kBits = 22;     // after the binary point
+constexpr int64_t kLevels = 256;  // number of distinct values of an 8-bit color channel
+constexpr int32_t kBits = 22;     // fractional bits of a fixed-point filter weight
 constexpr int32_t kHalf = 1 << (kBits - 1);
 
 ZOOFLEET_HOST_DEVICE inline uint8_t to_byte(int32_t sum) {

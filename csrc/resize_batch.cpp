@@ -1,4 +1,5 @@
-// Rotates, resizes, crops and pads several images in one call, with the kernels for single images.
+// Rotates, resizes, crops and pads a batch of images in one call. The resizing itself is done one image at a
+// time, by the kernels in resize.cpp and bilinear.cpp.
 
 #include <algorithm>
 #include <cstdint>
@@ -32,7 +33,9 @@ View upright(const zoofleet_resize_job& job, const uint8_t* images) {
     return turn < 5 ? view : View{view.data, view.width, view.height, view.column_stride, view.row_stride};
 }
 
-// The part of a resized axis that is visible in `length` output pixels, if it begins at `offset` there.
+// Computes the crop along one axis. An image is resized from `full` to `resized` pixels, and placed at
+// `offset` (which may be negative) in an output of `length` pixels. Returns resize parameters that select
+// only the resized pixels that fall inside the output.
 zoofleet_resize_axis visible(int64_t full, int64_t resized, int64_t offset, int64_t length, int64_t filter) {
     const int64_t start = std::max<int64_t>(-offset, 0);
     return {full, resized, start, std::min(resized, length - offset) - start, filter == ZOOFLEET_BICUBIC};
@@ -47,7 +50,10 @@ int32_t run(const zoofleet_resize_job& job, View image, std::vector<uint8_t>& sc
     }
     output += ((job.top + rows.start) * job.width + job.left + columns.start) * kColors;
 
-    // The kernels write dense rows, and OpenCV's cannot crop.
+    // Resize directly into `output` if possible (`is_direct`). Otherwise, resize into `scratch` and copy the
+    // visible part. That is necessary if the output has padding on the left or right, because the resize
+    // functions write rows without gaps. It is also necessary for cropping with the OpenCV filter, which
+    // always produces the whole resized image.
     const bool is_opencv = job.filter == ZOOFLEET_BILINEAR_OPENCV;
     const int64_t height = is_opencv ? rows.out : rows.count, width = is_opencv ? columns.out : columns.count;
     const bool is_direct = height == rows.count && width == columns.count && width == job.width;

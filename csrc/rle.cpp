@@ -1,4 +1,5 @@
-// Run lengths that are given by where the runs end, as the CUDA kernels leave them, compressed on the CPU.
+// Converts binary masks, given as the end position of each run of equal pixels, to COCO's compressed
+// run-length encoding (RLE). The positions come from a CUDA kernel, but this conversion runs on the CPU.
 
 #include "rle.h"
 

@@ -1,4 +1,4 @@
-// COCO's compressed run lengths: what the kernels for masks write.
+// Encoder for COCO's compressed run-length encoding (RLE), the output format of the mask kernels.
 
 #ifndef ZOOFLEET_RLE_H_
 #define ZOOFLEET_RLE_H_
@@ -13,8 +13,9 @@
 
 namespace zoofleet {
 
-// Writes one mask. Pixels are counted column by column; `toggle` gets, in order, the positions at which the
-// pixels change, beginning with 0 before the first.
+// Builds the COCO run-length encoding of one binary mask. Call `toggle` with the index of each pixel that
+// differs from the previous one, in increasing order, and then `finish` with the total number of pixels.
+// Pixels are numbered in column-major order, and the value before the first pixel counts as 0.
 class RunEncoder {
   public:
     void toggle(int64_t position) {
@@ -25,14 +26,17 @@ class RunEncoder {
         put(pixels - last_);
         return std::move(counts_);
     }
-    // Whether the pixel before the next toggle is 1.
+    // Returns whether the current run is foreground (ones). Runs alternate between zeros and ones, starting
+    // with zeros.
     bool inside() const { return runs_ % 2 == 1; }
-    // The pixels that are 1, after `finish`.
+    // The number of foreground pixels. Valid after `finish`.
     int64_t area() const { return area_; }
 
   private:
-    // From the fourth run on, what is stored is the difference to the run two before, in groups of 5 bits
-    // with the lowest first; 32 says that more follow, and bit 4 of the last is the sign.
+    // Appends one run length in the text format of pycocotools. From the fourth run on, the stored number is
+    // `length[i] - length[i - 2]`, which may be negative. It is written in two's complement, five bits per
+    // character, least significant bits first. Each character is ASCII 48 plus the five bits, plus 32 if more
+    // characters follow.
     void put(int64_t run) {
         int64_t number = runs_ > 2 ? run - before_[runs_ % 2] : run;
         before_[runs_ % 2] = run;
@@ -52,7 +56,7 @@ class RunEncoder {
     int64_t last_ = 0, runs_ = 0, area_ = 0;
 };
 
-// Calls changed(i) for each i in [0, count) at which values[i] != values[i - 1]; values[-1] must be there.
+// Calls changed(i) for each i in [0, count) with values[i] != values[i - 1]. values[-1] must be readable.
 template <typename Changed>
 inline void visit_changes(const uint8_t* values, int64_t count, const Changed& changed) {
     int64_t i = 0;
@@ -70,7 +74,9 @@ inline void visit_changes(const uint8_t* values, int64_t count, const Changed& c
     }
 }
 
-// Writes column x of a box, given the bits of its rows [begin, end). It overwrites bits[-1].
+// Appends column `x` of a binary mask with `height` rows to the run-length `encoder`. `bits` holds the values
+// (0 or 1) of the rows [begin, end), and all other rows of the column are 0. The byte before the array,
+// `bits[-1]`, must be writable, because it is used as scratch space.
 inline void put_column(RunEncoder& encoder, uint8_t* bits, int64_t x, int64_t begin, int64_t end,
                        int64_t height) {
     const int64_t top = x * height;
@@ -80,7 +86,9 @@ inline void put_column(RunEncoder& encoder, uint8_t* bits, int64_t x, int64_t be
     if (encoder.inside() && end < height) encoder.toggle(top + end);
 }
 
-// Fills offsets (encoded.size() + 1), and counts where `capacity` suffices for all of it.
+// Concatenates the byte strings in `encoded` into the buffer `counts`, so that string i occupies the bytes
+// [offsets[i], offsets[i + 1]). If they need more than `capacity` bytes, writes only `offsets`, whose last
+// entry tells the caller the required size.
 inline int32_t store(const std::vector<std::vector<uint8_t>>& encoded, uint8_t* counts, int64_t capacity,
                      int64_t* offsets) {
     offsets[0] = 0;

@@ -1,8 +1,9 @@
 // RoIAlign on the CPU.
 //
-// Bilinear weights and the grid of samples are both products of a row part and a column part. Each bin row is
-// therefore first a weighted sum of feature-map rows, a straight vector loop over the width of the box, and
-// each bin then a weighted sum over that line. The gradient runs the same way backwards.
+// Each box is divided into a grid of bins, and each output value is the mean of the bilinear samples in one
+// bin. This mean is separable, so each row of bins is computed in two steps. The vertical step sums weighted
+// feature map rows into one temporary row, using SIMD across the box's width. The horizontal step sums
+// weighted entries of that row for each bin. The backward pass runs the two steps in reverse order.
 
 #include "roi_align.h"
 
@@ -16,7 +17,9 @@
 namespace zoofleet {
 namespace {
 
-constexpr int64_t kBlock = 1024;  // boxes that are pooled from one channel while it is in the cache
+// Number of boxes processed together. All of them are pooled from one feature map channel before moving to
+// the next channel, so that the channel stays in the cache.
+constexpr int64_t kBlock = 1024;
 
 template <typename T>
 struct Tap {
@@ -24,15 +27,20 @@ struct Tap {
     T weight;
 };
 
-// For each bin along one axis, the pixels that its samples read: taps[ends[i - 1]] .. taps[ends[i]].
+// For one axis of a RoIAlign box, lists the feature map pixels that each output bin reads, with their
+// weights. `taps` holds the (pixel, weight) entries of all bins back to back, and `ends[i]` is the index just
+// past the last entry of bin i.
 template <typename T>
 struct Taps {
     std::vector<Tap<T>> taps;
     std::vector<int64_t> ends;
-    int64_t first = 0, width = 0;  // the pixels read by any bin: [first, first + width)
+    // All pixels that the box reads along this axis are in the range [first, first + width).
+    int64_t first = 0, width = 0;
 
     void add(std::size_t bin_begin, int64_t pixel, T weight) {
-        // Neighbouring samples mostly read the same pixels, the last two.
+        // Neighboring sample points of an output bin usually interpolate between the same pixels. If one of
+        // the last two entries of the current bin (which starts at index `bin_begin`) already refers to
+        // `pixel`, add the weight to that entry instead of appending a new one.
         for (std::size_t back = 1; back <= 2 && taps.size() >= bin_begin + back; ++back) {
             Tap<T>& tap = taps[taps.size() - back];
             if (tap.pixel == pixel) {
@@ -65,7 +73,8 @@ struct Taps {
     }
 };
 
-// One box: what it reads, and in how many samples a bin.
+// Precomputed sampling data for one box: the feature map rows and columns to read with their weights, the
+// number of samples per output bin, and the index of the box's image.
 template <typename T>
 struct Region {
     Taps<T> rows, columns;
@@ -181,7 +190,8 @@ int32_t forward(const zoofleet_roi_align_params& p, const T* input, const T* roi
     return ZOOFLEET_OK;
 }
 
-// Each thread owns channels, so no two add to one element.
+// RoIAlign backward pass. Overlapping boxes add to the same elements of `grad_input`, so the work is split
+// among threads by channel instead of by box, to avoid data races.
 template <typename T>
 int32_t backward(const zoofleet_roi_align_params& p, const T* grad, const T* rois, int64_t threads,
                  T* grad_input) {

@@ -1,4 +1,5 @@
-// RoIAlign on a CUDA device: a thread for each bin of each channel of each box.
+// RoIAlign on a CUDA device. Each thread handles one output value, which belongs to one box, one channel and
+// one cell of the pooled grid.
 
 #include <cstdint>
 
@@ -7,7 +8,8 @@
 
 namespace zoofleet {
 
-// Calls visit(offset in the plane, weight) for each pixel that the bin reads.
+// Calls `visit(offset, weight)` for each feature map pixel that contributes to the output bin (bin_y, bin_x)
+// of a box. `offset` is the pixel's index within one channel.
 template <typename T, typename Visit>
 __device__ void visit_bin(const zoofleet_roi_align_params& p, const T* roi, int64_t bin_y, int64_t bin_x,
                           const Visit& visit) {
@@ -31,7 +33,7 @@ __device__ void visit_bin(const zoofleet_roi_align_params& p, const T* roi, int6
     }
 }
 
-// The bin of one element of the output (rois, channels, pooled_height, pooled_width).
+// The coordinates of one element in the output, whose shape is (rois, channels, pooled_height, pooled_width).
 struct Bin {
     int64_t x, y, channel, roi;
 };

@@ -1,4 +1,4 @@
-// What roi_align.cpp and roi_align.cu share: where the samples of a box lie, and what each reads.
+// Sample positions and bilinear weights for RoIAlign. Shared by roi_align.cpp and roi_align.cu.
 
 #ifndef ZOOFLEET_ROI_ALIGN_H_
 #define ZOOFLEET_ROI_ALIGN_H_
@@ -11,7 +11,9 @@
 
 namespace zoofleet {
 
-// The samples of one box along one axis: `bins` bins with `grid` evenly spaced samples in each.
+// The RoIAlign sample points of one box along one axis, in feature map coordinates. The box begins at `start`
+// and is divided into bins of length `bin`, one per output pixel. Each bin contains `grid` evenly spaced
+// sample points.
 template <typename T>
 struct Axis {
     T start, bin;
@@ -34,7 +36,8 @@ ZOOFLEET_HOST_DEVICE inline Axis<T> make_axis(T low, T high, int64_t bins, int64
     if (!params.aligned && extent < T(1)) extent = T(1);
     int64_t grid = params.sampling_ratio;
     if (grid <= 0) {
-        // One sample per pixel. The bound is far beyond any feature map and keeps the number an integer.
+        // No sampling ratio was given, so take about one sample per feature map pixel: ceil(bin size) samples
+        // per bin. The cap of 2^30 only keeps the conversion to an integer from overflowing.
         const T wanted = std::ceil(extent / static_cast<T>(bins));
         grid = wanted >= T(1) ? static_cast<int64_t>(wanted < T(1 << 30) ? wanted : T(1 << 30)) : 0;
     }
@@ -42,8 +45,9 @@ ZOOFLEET_HOST_DEVICE inline Axis<T> make_axis(T low, T high, int64_t bins, int64
     return Axis<T>{start, extent / static_cast<T>(bins), grid, size};
 }
 
-// The samples [begin, end) of a bin that may lie within a pixel of the feature map; outside it, a box of any
-// size costs nothing. The margin covers the rounding of positions in T.
+// A range [begin, end) of sample point indices within one RoIAlign bin, along one axis. Points more than one
+// pixel outside the feature map contribute 0, so the kernels skip them and loop only over this range. This
+// keeps boxes that are far larger than the feature map cheap.
 struct SampleRange {
     int64_t begin, end;
 };
@@ -63,14 +67,17 @@ ZOOFLEET_HOST_DEVICE inline SampleRange samples_inside(const Axis<T>& axis, int6
                        end < grid ? static_cast<int64_t>(end > 0 ? end : 0) : axis.grid};
 }
 
-// The two pixels between which a sample lies, with their weights.
+// The two adjacent feature map pixels that a sample point is interpolated from along one axis, and their
+// weights.
 template <typename T>
 struct Sample {
     int64_t low, high;
     T low_weight, high_weight;
 };
 
-// False where the sample lies farther than one pixel outside.
+// Finds the two feature map pixels to interpolate between, and their weights, for sample point number
+// `sample` of output bin `index` along one axis. Writes them to `out`. Returns false if the point is more
+// than one pixel outside the feature map, in which case it contributes 0.
 template <typename T>
 ZOOFLEET_HOST_DEVICE inline bool locate(const Axis<T>& axis, int64_t index, int64_t sample, Sample<T>* out) {
     T position = axis.position(index, sample);
@@ -87,7 +94,8 @@ ZOOFLEET_HOST_DEVICE inline bool locate(const Axis<T>& axis, int64_t index, int6
     return true;
 }
 
-// Index of the image of a box, or -1.
+// Converts a box's batch index, which is stored as the floating-point `value`, to an integer. Returns -1 if
+// it is not in [0, batch).
 template <typename T>
 ZOOFLEET_HOST_DEVICE inline int64_t batch_index(T value, int64_t batch) {
     return value >= T(0) && value < static_cast<T>(batch) ? static_cast<int64_t>(value) : -1;

@@ -1,7 +1,9 @@
-// The best channel of each pixel of logits that are stretched bilinearly, on the CPU.
+// CPU kernel that upsamples logits bilinearly and takes the argmax over channels at each pixel, without
+// storing the upsampled logits.
 //
-// Each thread makes a share of the output's rows. It mixes the two rows of logits that an output row lies
-// between, which stay in its cache, and then goes over them channel by channel, pixel by pixel.
+// Each output row is computed in two steps. First, two input rows are interpolated vertically into a small
+// buffer. Then each channel of that buffer is interpolated horizontally and compared with the running maximum
+// of each pixel.
 
 #include "upsampled_argmax.h"
 
@@ -15,14 +17,20 @@
 namespace zoofleet {
 namespace {
 
-constexpr int64_t kShare = 1 << 16;  // logits of the output that are worth another thread
+// Number of upsampled values (channels x output pixels) per additional thread. For less work, starting a
+// thread costs more than it saves.
+constexpr int64_t kShare = 1 << 16;
 
-// An output row's logits, by channel or by column as the logits themselves are.
+// Scratch buffers for computing the argmax labels of one output row.
 struct Line {
-    std::vector<float> mixed;            // (channels, width) or (width, channels)
-    std::vector<int32_t> lefts, rights;  // for each output column, where its columns are within a channel
-    std::vector<float> best;             // (out_width)
-    std::vector<int32_t> labels;         // (out_width)
+    // One row of logits, interpolated vertically but still at the input width. Its shape is
+    // (channels, width), or (width, channels) if the input is channels-last.
+    std::vector<float> mixed;
+    // For each output column, the two input columns that it is interpolated from, as offsets from the start
+    // of a channel in the row of logits `mixed`.
+    std::vector<int32_t> lefts, rights;
+    std::vector<float> best;      // largest logit so far in each output column
+    std::vector<int32_t> labels;  // channel of the largest logit so far in each output column
 };
 
 ZOOFLEET_CLONES void mix(const float* above, const float* below, float weight, int64_t count,
@@ -44,7 +52,9 @@ ZOOFLEET_CLONES void contend(const float* channel, const int32_t* lefts, const i
 
 void label_rows(const zoofleet_argmax_params& p, const zoofleet_argmax_taps& taps, const float* logits,
                 int64_t begin, int64_t end, uint8_t* output) {
-    // Planes of rows: one for each channel, or one in which channels lie side by side.
+    // To handle both memory layouts with the same loops, treat the logits as `planes` 2D arrays with `row`
+    // floats per row. Channels-first logits have one array per channel. Channels-last (`interleaved`) logits
+    // are a single array whose rows contain all channels.
     const int64_t planes = p.interleaved ? 1 : p.channels;
     const int64_t row = p.interleaved ? p.width * p.channels : p.width;
     const int64_t column = p.interleaved ? p.channels : 1, channel = p.interleaved ? 1 : p.width;

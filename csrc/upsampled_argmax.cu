@@ -1,5 +1,4 @@
-// The best channel of each pixel of logits that are stretched bilinearly, on a CUDA device: a thread for each
-// pixel.
+// CUDA kernel that upsamples logits bilinearly and takes the argmax over channels, with one thread per pixel.
 
 #include <cstdint>
 

@@ -1,5 +1,5 @@
-// What upsampled_argmax.cpp and upsampled_argmax.cu share: the arithmetic of torch's lerp and interpolate,
-// whose products are fused with the sums that they go into.
+// Helpers for upsampling logits and taking their argmax, shared by the CPU and CUDA kernels. They use fused
+// multiply-add in the same places as PyTorch's `lerp` and `interpolate`, so that the rounding is identical.
 
 #ifndef ZOOFLEET_UPSAMPLED_ARGMAX_H_
 #define ZOOFLEET_UPSAMPLED_ARGMAX_H_
@@ -12,7 +12,7 @@
 
 namespace zoofleet {
 
-constexpr int64_t kMostChannels = 256;  // what a byte counts
+constexpr int64_t kMostChannels = 256;  // maximum number of channels, so that a channel index fits in a byte
 
 ZOOFLEET_HOST_DEVICE inline float mix_rows(float above, float below, float weight) {
     const bool near = weight < 0.5f;
@@ -24,7 +24,8 @@ ZOOFLEET_HOST_DEVICE inline float mix_columns(float left, float right, float lef
     return fmaf(left, left_weight, right * right_weight);
 }
 
-// NaN is the highest; of equal values the first stays.
+// Returns whether `value` should replace `best`, the running maximum of an argmax. NaN counts as larger than
+// any number. A tie returns false, so the earlier channel wins.
 ZOOFLEET_HOST_DEVICE inline bool beats(float value, float best) { return !(value <= best) & (best == best); }
 
 inline bool valid(const zoofleet_argmax_params& p) {

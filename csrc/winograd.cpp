@@ -1,10 +1,14 @@
-// 3x3 convolution by Winograd's minimal filtering (Lavin and Gray, "Fast Algorithms for Convolutional Neural
-// Networks", 2016). A tile of 4x4 outputs takes 36 multiplications with stride 1 and 81 with stride 2,
-// instead of 144.
+// 3x3 convolution by Winograd's algorithm (Lavin and Gray, "Fast Algorithms for Convolutional Neural
+// Networks", 2016). A tile of 4x4 output pixels takes 36 multiplications per pair of input and output
+// channels with stride 1, and 81 with stride 2, instead of 144.
 //
-// Tiles are taken in blocks. Each block is transformed into that many planes of (tiles, channels), each plane
-// is multiplied by its plane of the transformed weights, and the products are transformed back. A dilated
-// convolution is an ordinary one on each of dilation^2 interleaved grids.
+// Tiles are processed in blocks, in three steps. First, each tile's 6x6 input pixels (9x9 with stride 2) are
+// transformed. This gives one matrix ("plane") of shape (tiles, channels) for each of the 36 or 81 positions.
+// Second, each matrix is multiplied by the transformed weights for its position. Third, the products are
+// transformed back into output pixels.
+//
+// A convolution with dilation d runs as d * d undilated convolutions, each on a subgrid of every d-th row and
+// column.
 
 #include <cstring>
 #include <vector>
@@ -15,7 +19,10 @@
 namespace zoofleet::conv {
 namespace {
 
-// Where tiles lie in the output. Along an axis, tile i covers first(i), first(i) + step, and so on.
+// Divides the output of a Winograd convolution into tiles of 4x4 pixels, with `rows` x `columns` tiles per
+// image. Along each axis, tile i covers four pixels that start at `first(i)` and are `step` (the dilation)
+// apart. For example, with dilation 2, tile 0 covers the pixels 0, 2, 4, 6, tile 1 covers 1, 3, 5, 7, and
+// tile 2 starts at 8.
 struct Tiling {
     explicit Tiling(const Params& p)
         : step(p.dilation), rows(along(output_side(p, p.height))), columns(along(output_side(p, p.width))) {}
@@ -27,19 +34,25 @@ struct Tiling {
     int64_t step, rows, columns;
 };
 
-// Writes one tile's row of each plane; the planes are `plane` floats apart.
+// Applies the Winograd input transform to all channels of one tile of `kSide` x `kSide` input pixels. The
+// results go to `kSide * kSide` matrices of shape (tiles, channels), one matrix per position in the tile.
+// This tile fills one row of each matrix: the channels for position i are written at `row + i * plane`.
 template <typename Method>
 struct InputTransform {
     static constexpr int kSide = Method::kSide, kPlanes = kSide * kSide;
     const float* pixels[kPlanes];
     int64_t channels, plane;
-    int64_t next_tile;  // floats to the pixels of the tile on the right, which are prefetched
+    // Distance in floats from an input pixel of this tile to the same pixel of the next tile on the right. It
+    // is used only for prefetching.
+    int64_t next_tile;
     float* row;
 
     template <int W>
     ZOOFLEET_INLINE void run() const {
         using V = typename Lanes<W>::Vector;
-        // Whole cache lines are read and written at once, since a tile's rows often share their cache sets.
+        // Process 32 channels (two cache lines) of each pixel at a time. The pixels of a tile often map to
+        // the same cache set and evict each other, so a cache line that was only partly used would have to be
+        // loaded again.
         constexpr int64_t kGroup = 32;
         alignas(4 * kLine) float columns[kPlanes][kGroup];
         const int64_t apart = plane;
@@ -81,12 +94,14 @@ struct InputTransform {
     }
 };
 
-// Reads one tile's row of each plane, and writes the tile's outputs.
+// Applies the Winograd output transform to one tile, then applies the bias, the activation and any residual,
+// and stores the tile's 4x4 output pixels. The input is a `kSide` x `kSide` grid of products of transformed
+// inputs and weights. The channels for grid position i start at `row + i * plane`.
 template <typename Method>
 struct OutputTransform {
     static constexpr int kSide = Method::kSide;
     const Params& p;
-    Target pixels[16];  // null outside the image
+    Target pixels[16];  // destinations of the tile's 4x4 output pixels; null if outside the image
     const float *row, *bias;
     int64_t plane;
 
@@ -117,26 +132,35 @@ struct OutputTransform {
             for (int i = 0; i < 16; ++i) {
                 if (!pixels[i].output) continue;
                 for (int64_t k = first; k < first + count; k += kLine)
-                    prefetch(pixels[i].output, k + 4 * p.output_pitch);  // the tile on the right
+                    // Prefetch the output of the next tile to the right.
+                    prefetch(pixels[i].output, k + 4 * p.output_pitch);
                 finish<W>(p, sums[i], bias + first, count, pixels[i].moved(first, first));
             }
         }
     }
 };
 
-constexpr int64_t kPackGroup = 8;  // output channels that are packed at once; divides every panel
+// Number of output channels whose filters go through the Winograd weight transform together, in one SIMD
+// vector. The packed weights are stored in groups of `Packing::panel` output channels, and that group size
+// must be a multiple of this number.
+constexpr int64_t kPackGroup = 8;
 typedef double Doubles __attribute__((vector_size(8 * kPackGroup)));
 
 template <typename Method>
 void pack(const Params& p, const float* weight, float* packed) {
     const Packing packing(p);
-    // One panel of each plane. Writing to the planes directly would thrash the cache: they share its sets.
+    // The Winograd transform turns each filter into 36 values, which go to 36 separate matrices in `packed`.
+    // Those matrices tend to map to the same cache sets, so writing to all of them in turn would thrash the
+    // cache. Instead, collect each group of output channels in `panels`, where the matrices are staggered by
+    // one cache line, and then copy them out one matrix at a time.
     const int64_t size = packing.depth * packing.panel, apart = size + kLine;
     std::vector<float> panels(kWeightPlanes * apart);
     for (int64_t first = 0; first < packing.outputs; first += packing.panel) {
         for (int64_t c = 0; c < p.in_channels; ++c) {
             for (int64_t k = 0; k < packing.panel; k += kPackGroup) {
-                Doubles g[9] = {}, half[18], whole[kWeightPlanes];  // (3, 3), (6, 3), (6, 6)
+                // `g` is the 3x3 filter. The Winograd transform of its columns gives `half` (6x3), and
+                // transforming the rows of that gives `whole` (6x6).
+                Doubles g[9] = {}, half[18], whole[kWeightPlanes];
                 for (int64_t j = 0; j < std::min(kPackGroup, p.out_channels - first - k); ++j) {
                     for (int i = 0; i < 9; ++i)
                         g[i][j] = weight[((first + k + j) * 9 + i) * p.in_channels + c];
@@ -155,11 +179,13 @@ void pack(const Params& p, const float* weight, float* packed) {
     }
 }
 
-// Finds the kSide x kSide input pixels of a tile. Those outside the image are `zeros`.
+// Fills `pixels`, in row-major order, with pointers to the `kSide` x `kSide` input pixels that output tile
+// number `tile` depends on. Positions outside the image get the pointer `zeros`, which provides the padding.
 template <int kSide>
 void locate_inputs(const Call& call, const Tiling& tiling, int64_t tile, const float* zeros,
                    const float** pixels) {
-    const Params p = call.p;  // a copy stays in registers
+    // Copy the parameters, so that the compiler can keep them in registers across stores to `pixels`.
+    const Params p = call.p;
     const int64_t image = tiling.image(tile), across = p.dilation * p.input_pitch;
     const int64_t top = tiling.top(tile) * p.stride - p.padding;
     const int64_t left = tiling.left(tile) * p.stride - p.padding;
@@ -180,7 +206,9 @@ void locate_inputs(const Call& call, const Tiling& tiling, int64_t tile, const f
     }
 }
 
-// The plane of the weights that multiplies a plane of the inputs.
+// Returns the index of the weight in the 6x6 Winograd-transformed filter that multiplies element `i` of a
+// transformed input tile. Both indices are row-major. With stride 1, the tile is also 6x6, so the result is
+// `i`. With stride 2, the tile is 9x9, and its element (y, x) uses the weight (min(y, 5), min(x, 5)).
 template <typename Method>
 constexpr int64_t weight_plane(int64_t i) {
     return 6 * std::min<int64_t>(i / Method::kSide, 5) + std::min<int64_t>(i % Method::kSide, 5);
@@ -193,14 +221,20 @@ void convolve(const Call& call, int64_t first_tile, int64_t end_tile) {
     const Tiling tiling(p);
     const Packing packing(p);
     const int64_t height = output_side(p, p.height), width = output_side(p, p.width);
-    // Larger weights are worth sharing among more tiles, although the block then leaves the L2 cache.
+    // Choose how many tiles to process together as one block: about 24 to 96. All weights are read once per
+    // block, so layers with more weights get larger blocks, even if a block then no longer fits in the L2
+    // cache.
     const int64_t most = std::clamp<int64_t>(packing.depth * packing.outputs / 512, 24, 96);
     const int64_t block = block_size(end_tile - first_tile, most);
-    // The extra line keeps rows and planes out of each other's cache sets.
+    // Strides, in floats, of the scratch matrices: `in_row` between rows of transformed inputs, `out_row`
+    // between rows of products, and `plane` between matrices. They are padded by a cache line (`kLine`),
+    // because power-of-two strides would map consecutive rows or matrices to the same cache sets.
     const int64_t in_row = round_up(p.in_channels, kLine) + kLine;
     const int64_t out_row = round_up(packing.outputs, kLine) + kLine;
     const int64_t plane = (block * std::max(in_row, out_row)) | kLine;
-    // Each plane's product replaces the previous plane's input, which is still in the cache.
+    // The transformed input matrices (`ins`) and their products with the weights (`outs`) share one buffer,
+    // with `ins` starting one matrix later. The product of input matrix i therefore overwrites input matrix
+    // i - 1, which is no longer needed and whose memory is still in the cache.
     const auto scratch = allocate((kPlanes + 1) * plane);
     float *const outs = scratch.get(), *const ins = outs + plane;
     const std::vector<float> zeros(p.in_channels);
@@ -216,7 +250,9 @@ void convolve(const Call& call, int64_t first_tile, int64_t end_tile) {
             step.next_tile = 4 * p.stride * p.input_pitch;
             run(p.lanes, step);
         }
-        // Each product prefetches the next weights and a part of the next plane.
+        // Multiply each of the `kPlanes` transformed input matrices by its weight matrix. Each product is
+        // split into `parts` calls of `multiply`. To hide memory latency, each call prefetches the weights
+        // for the next call, and `part` floats of the next input matrix.
         const int64_t parts = packing.outputs / packing.panel * ceil_div(packing.depth, kDepth);
         const int64_t part = ceil_div(tiles * in_row, parts), plane_size = packing.outputs * packing.depth;
         for (int64_t i = 0; i < kPlanes; ++i) {

@@ -1,10 +1,16 @@
-// The one-dimensional transforms of Winograd's method for a filter of three taps. Each gives four outputs
-// from a line of kSide inputs, and is applied to the columns of a tile and then to its rows.
+// The 1D transforms of Winograd convolution. They compute four outputs of a three-weight filter g from
+// `kSide` inputs d as `A^T ((G g) * (B^T d))`, where * is elementwise and A, B and G are constant matrices
+// (Lavin and Gray, 2016). `kSide` is 6 for convolution stride 1, and 9 for stride 2. For a 2D tile, each
+// transform is applied to the columns and then to the rows.
 //
-// transform_input:   B^T d for kSide vectors that are `stride` apart, in place.
-// transform_weights: G g for three vectors that are `stride` apart; six results with the same stride. The
-//                    last result multiplies all inputs from the sixth on.
-// transform_output:  A^T m for kSide products; the four results replace the first four.
+// `transform_input` computes B^T d in place, on `kSide` values that are `stride` elements apart.
+//
+// `transform_weights` computes G g. It reads three weights and writes six, both `stride` elements apart.
+// Transformed weight i multiplies transformed input i. With convolution stride 2 there are nine inputs, and
+// the last four share the sixth weight.
+//
+// `transform_output` multiplies the `kSide` elementwise products in `m` by A^T, and writes the four outputs
+// to `m[0]` through `m[3]`.
 
 #ifndef ZOOFLEET_WINOGRAD_TRANSFORMS_H_
 #define ZOOFLEET_WINOGRAD_TRANSFORMS_H_
@@ -13,10 +19,12 @@
 
 namespace zoofleet::conv {
 
-// F(4, 3).
+// Winograd transforms F(4, 3) for stride 1, which compute four outputs of a three-weight filter from six
+// inputs.
 struct StrideOne {
     static constexpr int kSide = 6;
-    // The interpolation points are 0, +-kA, +-kB and infinity. These round less than the usual 1 and 2.
+    // Winograd's transforms are derived by evaluating polynomials at six chosen points, here 0, +-kA, +-kB
+    // and infinity. These values give smaller float32 rounding errors than the usual kA = 1 and kB = 2.
     static constexpr float kA = 0.625f, kB = 1.5f;
 
     template <typename V>
@@ -54,8 +62,13 @@ struct StrideOne {
     }
 };
 
-// With stride 2, the outer two taps see only the five even inputs, which is F(4, 2) with the interpolation
-// points 0, 1, -1, 2 and infinity. The middle tap multiplies the four odd inputs, which follow unchanged.
+// Winograd transforms for a convolution with stride 2. They compute four outputs from nine inputs d and three
+// weights g: `y[i] = g[0] d[2i] + g[1] d[2i + 1] + g[2] d[2i + 2]`.
+//
+// The g[0] and g[2] terms form a two-weight, stride-1 convolution of the five even inputs. It is computed
+// with Winograd's F(4, 2), using the interpolation points 0, 1, -1, 2 and infinity, in positions 0 to 4 of
+// the transformed array. The g[1] terms are plain products with the four odd inputs, which are copied
+// unchanged to positions 5 to 8.
 struct StrideTwo {
     static constexpr int kSide = 9;
 

@@ -1,6 +1,7 @@
 """The model zoo: architectures, published weights and their transforms.
 
-Classifiers stand here, the other tasks in `detection`, `optical_flow`, `quantization`, `segmentation` and `video`.
+Image classifiers are in this package. Models for other tasks are in `detection`, `optical_flow`, `quantization`,
+`segmentation` and `video`.
 """
 
 from zoofleet.models import (

@@ -21,7 +21,7 @@ __all__ = ["Contents", "read_checkpoint"]
 
 _MAX_DEPTH: Final = 12
 _MAX_LISTED: Final = 64
-"""The longest list that is searched for state dicts."""
+"""Lists and tuples in a checkpoint are searched for tensors only if they have at most this many items."""
 
 _MAX_KEY: Final = 256
 _NAME_KEYS: Final = ("class_to_idx", "label2id", "idx_to_class", "id2label", "class_names", "classes")
@@ -30,12 +30,12 @@ _NAME_KEYS: Final = ("class_to_idx", "label2id", "idx_to_class", "id2label", "cl
 
 @dataclass(slots=True)
 class Contents:
-    """What a checkpoint holds.
+    """The tensors and metadata found in a checkpoint.
 
     Attributes:
-        tensors: all but an optimizer's, by their paths in the file, such as `state_dict.fc.weight`.
-        names: the class names by label, for each key of `_NAME_KEYS` that has some.
-        ignored: the top-level entries that hold neither.
+        tensors: all tensors except optimizer state, keyed by their path in the file, such as `state_dict.fc.weight`.
+        names: maps each key of `_NAME_KEYS` that was found to its class names, by label index.
+        ignored: the top-level keys that contain neither tensors nor class names.
         began_with_backbone: whether the saved training arguments have `weights_backbone`, and no `weights`.
     """
 
@@ -46,15 +46,19 @@ class Contents:
 
     @property
     def class_names(self) -> tuple[str, Mapping[int, str]]:
-        """The preferred key of `names` and its names. Both are empty if there are none."""
+        """The key under which the checkpoint saved its class names, such as `id2label`, and the names by label.
+
+        If it has several such keys, the first in `_NAME_KEYS` is used. If it has none, the result is `("", {})`.
+        """
         return next(((key, self.names[key]) for key in _NAME_KEYS if key in self.names), ("", {}))
 
 
 def read_checkpoint(path: Path) -> Contents:
-    """Read a safetensors file, a file of `torch.save` or a tar archive of shards, whatever its suffix.
+    """Read a safetensors file, a `torch.save` file or a tar archive of shards, detecting the format by content.
 
     Raises:
-        InvalidWeightsError: the file is truncated, is no checkpoint, or holds a pickled model instead of a state dict.
+        InvalidWeightsError: the file is truncated, is not a checkpoint, or contains a pickled model instead of a state
+            dict.
     """
     try:
         with path.open("rb") as file:
@@ -75,7 +79,9 @@ def _read_shards(path: Path) -> Contents:
         for member in archive:
             if member.issparse() or not member.isfile() or (source := archive.extractfile(member)) is None:
                 continue
-            with tempfile.NamedTemporaryFile() as file:  # its mapping outlives it
+            # Extract each shard to a temporary file, because `_read` needs a path to memory-map. The tensors stay valid
+            # after the file is deleted.
+            with tempfile.NamedTemporaryFile() as file:
                 shutil.copyfileobj(source, file)
                 file.flush()
                 tensors = _read(Path(file.name)).tensors
@@ -100,7 +106,10 @@ def _read(path: Path) -> Contents:
     search.visit(search.file.content, ())
     if search.has_module and not any(tensor.ndim > 1 for tensor in search.found.tensors.values()):
         raise InvalidWeightsError(f"the checkpoint is a pickled model, and loading it would run its code; {REMEDY}")
-    if "img_size" in entries_of(entries_of(search.file.content).get("args")):  # the client reports on timm's arguments
+    # `ignored` lists the checkpoint's unused entries for the user. A checkpoint from the timm library, recognized by
+    # `img_size` in its `args`, has training settings in `arch` and `args`. The client already reports those, so leave
+    # them out of the list.
+    if "img_size" in entries_of(entries_of(search.file.content).get("args")):
         search.found.ignored = [key for key in search.found.ignored if key not in ("arch", "args")]
     if not search.found.tensors:
         raise InvalidWeightsError(
@@ -110,7 +119,10 @@ def _read(path: Path) -> Contents:
 
 
 class _Search:
-    """Collects the tensors and class names of a pickle. It visits each container once, so cycles end."""
+    """Walks the nested containers of an unpickled checkpoint, and collects its tensors and class names in `found`.
+
+    Each container is visited once, so a container that contains itself does not cause endless recursion.
+    """
 
     def __init__(self, file: TorchFile) -> None:
         self.file = file
@@ -119,7 +131,10 @@ class _Search:
         self._seen: set[int] = set()
 
     def visit(self, value: Any, path: tuple[str, ...]) -> bool:
-        """Search a value, and return whether it holds anything of use."""
+        """Add the tensors and class names nested in `value` to `self.found`, and return whether there were any.
+
+        `path` holds the keys that lead from the top of the checkpoint to `value`, such as `("state_dict",)`.
+        """
         if (tensor := self.file.tensor(value)) is not None:
             return self.found.tensors.setdefault(".".join(path), tensor) is not None
         if path and path[-1].lower() in _NAME_KEYS and (names := _names(value, path[-1].lower())):
@@ -132,7 +147,7 @@ class _Search:
         entries = entries_of(value)
         if isinstance(value, list | tuple) and len(value) <= _MAX_LISTED:
             entries = {str(index): each for index, each in enumerate(value)}
-        if "param_groups" in entries:  # an optimizer
+        if "param_groups" in entries:  # `param_groups` marks an optimizer's state, whose tensors are not model weights.
             return False
         if entries.get("weights_backbone") is not None and entries.get("weights", "") is None:
             self.found.began_with_backbone = True
@@ -144,7 +159,11 @@ class _Search:
 
 
 def _names(value: Any, key: str) -> dict[int, str]:
-    """Return class names by label, or none if a value is not what its key suggests."""
+    """Convert the checkpoint entry `value`, saved under `key`, to a dict from label index to class name.
+
+    Under `class_to_idx` and `label2id`, the entry maps names to indices, as in `{"cat": 0}`. Under other keys, it is a
+    list of names or maps indices to names. Return an empty dict if it has another structure.
+    """
     pairs = list(enumerate(value) if isinstance(value, list | tuple) else entries_of(value).items())
     if key in ("class_to_idx", "label2id"):
         pairs = [(label, name) for name, label in pairs]

@@ -1,4 +1,4 @@
-"""Finds a builder's tensors among those of a checkpoint, under whichever keys a training script saved them."""
+"""Finds a model's tensors in a checkpoint, regardless of the key prefixes that the training script used."""
 
 from __future__ import annotations
 
@@ -28,22 +28,29 @@ _SMALL_LAYERS: Final = re.compile(
     r"(?i)(.*\.)?(_?(log_)?temp(erature)?|logit_(scale|bias|adjust(ment)?)|(log_)?priors?|scale|bias|running_(mean|var))"
     r"|.*(pool|gem)[^.]*\.p|(.*[._])?(prelu|act(ivation)?|[a-z]*norm|ln|bn)\d*\.weight"
 )
-"""Keys of scalars and vectors that change a model's answers, unlike the metrics and counters that are saved with it."""
+"""Matches the state dict keys of learned scalars and vectors, such as `logit_scale` or `bn1.weight`.
+
+These affect a model's output, unlike the metrics and step counters that checkpoints also store as small tensors.
+"""
 
 _RESNET_CHILDREN: Final = {"0": "conv1", "1": "bn1", "4": "layer1", "5": "layer2", "6": "layer3", "7": "layer4"}
 _MAX_MODELS: Final = 512
-"""The most prefixes that are tried. Each block of a ResNet has a `conv1` like the model itself."""
+"""The maximum number of key prefixes, such as `state_dict.` or `ema.`, that are tried as the location of a model.
+
+A prefix is tried if the model's first key follows it. For a ResNet, that key is `conv1.weight`, which also occurs in
+every residual block, so there can be many false candidates.
+"""
 
 
 @dataclass(slots=True)
 class Found:
-    """One model of a checkpoint.
+    """A model found in a checkpoint.
 
     Attributes:
-        state: its tensors under the builder's keys, and any others under the same prefix.
-        outside: the remaining tensors by their keys in the file, without those of other such models.
+        state: the model's tensors, renamed to the builder's keys, and any other tensors under the same prefix.
+        outside: the remaining tensors under their original keys, excluding other matching models in the checkpoint.
         layers: the keys of `outside` that belong to trained layers which may be part of this model.
-        notes: what was chosen, renamed or dropped, for the user.
+        notes: messages for the user about what was selected, renamed or dropped.
     """
 
     state: dict[str, Tensor]
@@ -53,23 +60,23 @@ class Found:
 
 
 def some(keys: Collection[str]) -> str:
-    """Return the number of keys and the first few."""
+    """Format keys for a message: their count, followed by the first three."""
     shown = ", ".join(f"{key!r:.80}" for key in islice(keys, 3))
     return f"{len(keys)} key{'s' * (len(keys) != 1)} ({shown}{', ...' if len(keys) > 3 else ''})"
 
 
 def is_averaged(key: str) -> bool:
-    """Return whether a key is named like one of averaged weights, such as `model_ema.fc.weight`."""
+    """Return whether a key looks like it belongs to averaged (EMA or SWA) weights, as in `model_ema.fc.weight`."""
     return _AVERAGED.search(key) is not None
 
 
 def find_model(given: _State, probe: _State, select: str) -> Found:
-    """Return the model of a checkpoint that has most of a builder's keys.
+    """Return the model in a checkpoint that best matches a builder's state dict.
 
     Args:
         given: all tensors of the checkpoint.
         probe: the builder's state dict.
-        select: a part of the prefix of the wanted model, or empty.
+        select: part of the key prefix of the model to use, or empty to choose automatically.
 
     Raises:
         InvalidArgumentError: several models fit and `select` does not choose one, or it matches none.
@@ -98,7 +105,10 @@ def find_model(given: _State, probe: _State, select: str) -> Found:
 
 
 def _with_named_children(given: _State) -> _State:
-    """Restore the names of a ResNet's layers after `Sequential(*list(resnet.children())[:-1])`."""
+    """Rename ResNet layers from indices (`0`, `1`, `4`, ...) back to their names (`conv1`, `bn1`, `layer1`, ...).
+
+    Training scripts lose the names when they wrap a backbone in `Sequential(*list(resnet.children())[:-1])`.
+    """
     marker = "4.0.conv1.weight"
     prefixes = (key.removesuffix(marker) for key in given if f".{key}".endswith(f".{marker}"))
     for prefix in list(islice(prefixes, _MAX_MODELS)):
@@ -109,16 +119,20 @@ def _with_named_children(given: _State) -> _State:
 
 
 def _prefixes(given: _State, first: str) -> Iterable[str]:
-    """Yield each prefix under which the builder's first key appears."""
+    """Yield each key prefix under which the checkpoint `given` may store the model.
+
+    `first` is the first key of the model's own state dict. For example, if it is `conv1.weight`, the checkpoint key
+    `state_dict.conv1.weight` yields `state_dict.`.
+    """
     for key in given:
-        own = key.removesuffix("_orig")  # a pruned weight
+        own = key.removesuffix("_orig")  # pruning renames `weight` to `weight_orig`
         if f".{_WRAPPERS.sub('', own)}".endswith(f".{first}"):
             starts = [0, *(dot.end() for dot in re.finditer(r"\.", own))]
             yield next(own[:start] for start in reversed(starts) if _WRAPPERS.sub("", own[start:]) == first)
 
 
 def _under(prefix: str, given: _State) -> dict[str, Tensor]:
-    """Return the tensors under a prefix, without it and without wrappers such as DataParallel around inner parts."""
+    """Return the tensors under a prefix. Strip the prefix and wrapper names, such as DataParallel's `module.`."""
     own = {key.removeprefix(prefix): tensor for key, tensor in given.items() if key.startswith(prefix)}
     state: dict[str, Tensor] = {}
     for key, tensor in own.items():
@@ -128,7 +142,14 @@ def _under(prefix: str, given: _State) -> dict[str, Tensor]:
 
 
 def _choose(models: Mapping[str, _State], probe: _State, select: str) -> tuple[str, list[str]]:
-    """Return the prefix of the model to serve, and those of the other models that fit as well."""
+    """Choose which of several models in a checkpoint to load.
+
+    `models` maps each model's key prefix to its tensors. `probe` is the state dict of the architecture to load into,
+    and `select` is the user's `--select` option (part of a prefix), or empty.
+
+    Return the chosen prefix, and the prefixes of the alternatives: models whose tensor shapes match `probe` at least as
+    well, and averaged copies of the weights (EMA or SWA).
+    """
     scores = {
         prefix: sum(key in state and state[key].shape == tensor.shape for key, tensor in probe.items())
         for prefix, state in models.items()
@@ -142,7 +163,8 @@ def _choose(models: Mapping[str, _State], probe: _State, select: str) -> tuple[s
             raise InvalidArgumentError(f"select is {select!r:.80}; accepted: {accepted}", "select")
     best = max(scores[prefix] for prefix in wanted)
     wanted = [prefix for prefix in wanted if scores[prefix] == best]
-    # A script that registers one model under two names saves the same tensors twice.
+    # A training script that registers one model under two names saves the same tensors under two prefixes. Detect such
+    # duplicates by their memory addresses, and keep only the first prefix.
     distinct = list({tuple(t.data_ptr() for t in models[each].values()): each for each in wanted[::-1]}.values())[::-1]
     plain = [prefix for prefix in distinct if not is_averaged(prefix)] or distinct
     usual = [] if any("student" in prefix for prefix in plain) else list(filter(_USUAL.fullmatch, plain))
@@ -164,7 +186,12 @@ def _shown(prefix: str) -> str:
 
 
 def _root(rival: str, chosen: str) -> str:
-    """Return a rival's prefix up to the first part in which it differs from the chosen one."""
+    """Return the key prefix that covers all parts of an unused model in the checkpoint, such as a teacher network.
+
+    `rival` is the unused model's prefix, and `chosen` is the prefix of the model being loaded. The result is `rival` up
+    to its first component that differs from `chosen`: `teacher.backbone.` becomes `teacher.` if `chosen` is
+    `student.backbone.`.
+    """
     parts = rival.split(".")[:-1]
     shared = len(list(takewhile(lambda pair: pair[0] == pair[1], zip(parts, chosen.split("."), strict=False))))
     return "".join(f"{part}." for part in parts[: shared + 1])
@@ -182,7 +209,8 @@ def _drop_training_state(found: Found) -> None:
         found.notes.append(f"dropped counters: {some(counters)}")
     for key in [key for key in state if key.startswith(_AUXILIARY)] + counters:
         state.pop(key, None)
-    # A model may hold its own loss.
+    # Move the tensors of loss and metric submodules, such as `criterion.weight`, out of the model's state, because
+    # inference does not need them.
     found.outside |= {key: state.pop(key) for key in list(state) if _LOSSES.search(key)}
     pruned = [key.removesuffix("_mask") for key in state if key.endswith("_mask")]
     pruned = [key for key in pruned if f"{key}_orig" in state and _is_plain(state[f"{key}_orig"], state[f"{key}_mask"])]
@@ -197,7 +225,11 @@ def _is_plain(weight: Tensor, mask: Tensor) -> bool:
 
 
 def _layers(tensors: _State, prefix: str) -> list[str]:
-    """Return the keys of trained layers, except a loss's and those that are averaged unlike the model."""
+    """Return the keys in `tensors` that look like the parameters of trained layers.
+
+    Tensors of loss and metric modules are excluded. So are copies of the weights that were averaged during training
+    (EMA or SWA), unless the model being loaded, whose keys start with `prefix`, is itself such a copy.
+    """
     return [
         key
         for key, tensor in tensors.items()
@@ -208,7 +240,12 @@ def _layers(tensors: _State, prefix: str) -> list[str]:
 
 
 def _find_head(found: Found, probe: _State, prefix: str) -> None:
-    """If the builder's last layer is missing, use the only other layer that takes its input, whatever its name."""
+    """Recover a final layer that the training script saved under a different name, such as `fc.1` instead of `fc`.
+
+    `probe` is the state dict that the model expects, and `found.state` holds the checkpoint's tensors for it. If those
+    lack the last layer, and exactly one unused layer has the same input shape, move that layer's tensors to the
+    expected keys.
+    """
     head = list(probe)[-1].rpartition(".")[0]
     if (wanted := probe.get(f"{head}.weight")) is None or wanted.ndim < 2 or f"{head}.weight" in found.state:
         return
@@ -220,7 +257,8 @@ def _find_head(found: Found, probe: _State, prefix: str) -> None:
             fitting = list(filter(is_averaged, fitting))
         if len(fitting) == 1:
             layer = fitting[0].removesuffix(".weight")
-            # In a head of several layers, the activations between them are unknown.
+            # If a sibling layer takes this layer's output as its input, the head has several layers. Do not recover
+            # such a head, because the checkpoint does not record the activation functions between them.
             later = [key for key in weights if tensors[key].shape[1] == len(tensors[fitting[0]]) and key != fitting[0]]
             if not any(key.startswith(layer.rpartition(".")[0] + ".") for key in later):
                 parts = [part for part in ("weight", "bias") if f"{layer}.{part}" in tensors]

@@ -1,4 +1,4 @@
-"""Fits a user's state dict to a builder, and builds models with custom weights."""
+"""Matches a user's state dict to a builder, and builds models with custom weights."""
 
 from __future__ import annotations
 
@@ -31,30 +31,42 @@ _NO_BUILDER: Final = (
     f"It fits no other builder either. If it is from timm, {TIMM_EXPORT}. Export other models with torch.onnx.export"
 )
 _PROBES: Final = {"num_classes": 1009, "num_keypoints": 1013}
-"""Primes that divide no other dimension in the zoo, so a model built with them shows which tensors depend on them."""
+"""Placeholder values of `num_classes` and `num_keypoints`, used to infer the real values from a checkpoint.
+
+A model is first built with these values. They are primes that divide no other dimension, so a tensor whose length is a
+multiple of 1009 must depend on `num_classes`. The checkpoint's tensor of that name then gives the real number.
+"""
 
 _MAX_LABELS: Final = 256
-"""A label map has one byte per pixel."""
+"""The maximum number of segmentation classes, because a label map stores each pixel's class in one byte."""
 
 _MAX_KEYPOINTS: Final = 4096
 _MAX_EXPANDED_BYTES: Final = 16 * 1024**2
 _NO_CHOICES: Final = Choices()
 _TRAINED_WITHOUT_EPS: Final = re.compile(r"(fasterrcnn|maskrcnn|keypointrcnn|retinanet)_resnet50_fpn")
 _HIDDEN_LAYERS: Final = {"mobilenet_v3_small": (1024, 576), "mobilenet_v3_large": (1280, 960)}
-"""The shape of the hidden layer in classifiers that users often replace with one linear layer."""
+"""The weight shape (out_features, in_features) of the hidden layer in each MobileNetV3's two-layer classifier.
+
+Users often replace that classifier with a single linear layer. A checkpoint without a tensor of this shape is therefore
+also tried with a single layer.
+"""
 
 _HEAD_PARAMETERS: Final = 8_000_000
-"""Parameters by which a changed head may make a checkpoint differ from its builder, when other builders are tried."""
+"""Extra tolerance on the parameter count when suggesting other architectures that a checkpoint might fit.
+
+Only architectures with about as many parameters as the checkpoint are tried. Fine-tuning replaces the classification
+head, which can change the count by millions.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Fit:
-    """A state dict that fits a builder.
+    """The result of matching a state dict to a builder.
 
     Attributes:
         model: the model with the state dict loaded, in float32.
         config: the config that was given, with `like`, `arguments`, `preprocessing` and `activation` completed.
-        notes: what was changed or ignored on the way, for the user.
+        notes: messages for the user about what was changed or ignored.
     """
 
     model: nn.Module
@@ -63,7 +75,9 @@ class Fit:
 
 
 def load_custom(builder: str, config: CustomConfig, state: Mapping[str, Tensor]) -> nn.Module:
-    """Build a model from the config and the state dict of a `Fit`. The tensors become the model's own.
+    """Build a model and load a user's weights into it. The model uses the tensors without copying them.
+
+    `config` and `state` must come from an earlier call of `fit`, which adapts a checkpoint to the builder.
 
     Raises:
         InvalidWeightsError: the state dict does not fit.
@@ -77,10 +91,10 @@ def fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig, choices
     """Find a builder's model among the tensors of a checkpoint, infer its arguments, and load it.
 
     Args:
-        builder: a float builder.
+        builder: the name of a non-quantized builder.
         state: the tensors, under any prefix and in any floating-point type.
         config: what the user specified. `like` may be empty.
-        choices: which tensors the user wants.
+        choices: the user's options for selecting a model and dropping unused tensors.
 
     Raises:
         InvalidWeightsError: the tensors belong to another architecture, or are not finite.
@@ -101,7 +115,7 @@ def fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig, choices
 
 
 def with_negative_class(builder: str, fitted: Fit) -> Fit:
-    """Give a model with one logit z the logits (0, z), whose softmax is (1 - sigmoid(z), sigmoid(z))."""
+    """Convert a model with one logit z to two logits (0, z), whose softmax is (1 - sigmoid(z), sigmoid(z))."""
     arguments = {**fitted.config.arguments, "num_classes": 2}
     config = dataclasses.replace(fitted.config, arguments=arguments, activation="")
     model, state = _build(builder, config), fitted.model.state_dict()
@@ -123,7 +137,10 @@ def _other_builders(builder: str, state: Mapping[str, Tensor], choices: Choices)
 
 
 def _fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig, choices: Choices = _NO_CHOICES) -> Fit:
-    """Try the builder's variants, the likeliest first."""
+    """Load a state dict into a builder's model, trying the likeliest variant of the architecture first.
+
+    Variants differ in their classifier head or, for detectors, in whether the backbone was pretrained.
+    """
     if _catalog.builders()[builder].task != "detection":
         try:
             return _fit_variant(builder, state, config, choices, {})
@@ -133,7 +150,9 @@ def _fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig, choice
                 with suppress(InvalidWeightsError):
                     return _fit_variant(builder, state, config, choices, {LINEAR_HEAD: True})
             raise
-    # A pretrained backbone has frozen batch norms, which do not count batches. In SSDlite it has a wider tail instead.
+    # A detector's layers depend on whether it was built with a pretrained backbone. If it was, it uses frozen batch
+    # norm, so its checkpoint has no `num_batches_tracked` keys. SSDlite is the exception: a pretrained backbone gives
+    # it wider final layers instead, so both variants are tried for it.
     is_frozen = not any(key.endswith("num_batches_tracked") for key in state)
     try:
         return _fit_variant(builder, state, config, choices, {"pretrained_backbone": is_frozen})
@@ -173,7 +192,12 @@ def _fit_variant(
 
 
 def _count(name: str, task: str, state: Mapping[str, Tensor], probe: Mapping[str, Tensor]) -> int:
-    """Return the number of classes or keypoints from shapes alone, so that a huge head is refused before it is read."""
+    """Infer the builder argument `name` (`num_classes` or `num_keypoints`) from the checkpoint tensors `state`.
+
+    `probe` is the state dict of a model built with a known prime as that argument. If a tensor has 4 * prime rows in
+    `probe` and 12 rows in `state`, the result is 3. Only shapes are read, so an oversized output layer is rejected
+    before its values are loaded.
+    """
     prime = _PROBES[name]
     keys = [key for key, t in probe.items() if t.ndim and len(t) % prime == 0 and key in state and state[key].ndim]
     count = len(state[keys[0]]) // (len(probe[keys[0]]) // prime) if keys else 0
@@ -191,7 +215,12 @@ def _count(name: str, task: str, state: Mapping[str, Tensor], probe: Mapping[str
 
 
 def _completed(builder: str, state: Mapping[str, Tensor], config: CustomConfig) -> CustomConfig:
-    """Fill in `like`, and the input size that a vision transformer's position embedding reveals."""
+    """Return `config` with defaults for two settings that the user may have left out.
+
+    `config.like` names the published weights that the user's model was fine-tuned from.
+    `config.preprocessing.input_size` is filled in only for vision transformers, from the length of the position
+    embedding in the checkpoint tensors `state`.
+    """
     like, preprocessing = ModelName(builder, RANDOM).published, config.preprocessing
     embedding = next((t for key, t in state.items() if key.endswith("encoder.pos_embedding") and t.ndim == 3), None)
     if builder.startswith("vit_") and embedding is not None and embedding.shape[1] > 1:
@@ -204,7 +233,10 @@ def _completed(builder: str, state: Mapping[str, Tensor], config: CustomConfig) 
 
 
 def _assign(model: nn.Module, state: Mapping[str, Tensor], *, drop_unused: bool = False) -> list[str]:
-    """Load a state dict, and return the keys that were dropped."""
+    """Load `state` into `model`, and return the keys of `state` that the model does not have.
+
+    Such extra keys raise InvalidWeightsError unless `drop_unused` is true. Missing keys and wrong shapes always do.
+    """
     expected = model.state_dict()
     shapes = {
         key: f"{key} is {tuple(tensor.shape)}, not {tuple(expected[key].shape)}"
@@ -213,12 +245,15 @@ def _assign(model: nn.Module, state: Mapping[str, Tensor], *, drop_unused: bool 
     }
     fitting = {key: tensor for key, tensor in state.items() if key not in shapes}
     try:
-        with own_tensors(model):  # the model's load hooks rename the keys of old checkpoints
+        # Let `load_state_dict` report the missing and unexpected keys instead of comparing keys here, because the
+        # model's load hooks first rename the keys of old checkpoints.
+        with own_tensors(model):
             missing, unexpected = model.load_state_dict(fitting, strict=False, assign=True)
             if shapes or missing or (unexpected and not drop_unused):
                 missing = [key for key in missing if key not in shapes]
                 raise InvalidWeightsError(_differences(missing, unexpected, list(shapes.values())))
-    except (RuntimeError, TypeError) as error:  # sparse, quantized or integer tensors
+    # torch raises these errors if the checkpoint has sparse, quantized or integer tensors as parameters.
+    except (RuntimeError, TypeError) as error:
         raise InvalidWeightsError(" ".join(str(error).split())[:300]) from None
     return list(unexpected)
 
@@ -235,7 +270,7 @@ def _differences(missing: Sequence[str], unexpected: Sequence[str], shapes: Sequ
 
 
 def _build(builder: str, config: CustomConfig) -> nn.Module:
-    """Build the model of a config, with uninitialized parameters."""
+    """Build the architecture named `builder` with the arguments in `config`, leaving its parameters uninitialized."""
     task, size = _catalog.builders()[builder].task, config.preprocessing.input_size
     arguments = dict(config.arguments)
     if task in ("detection", "segmentation"):

@@ -1,4 +1,4 @@
-"""The zoo's names and signatures from before it adopted torchvision's. Importing this module adds them."""
+"""Deprecated names and signatures that predate the torchvision-compatible API. Importing this module adds them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from zoofleet.models.quantization import mobilenetv3 as quantized_v3
 from zoofleet.models.quantization import shufflenetv2 as quantized_shufflenet
 from zoofleet.models.segmentation import fcn, lraspp
 
-# Modules
+# Deprecated module paths, each an alias of the current module.
 
 old_module("zoofleet.models.inception_v3", inception)
 old_module("zoofleet.models.mobilenet_v2", mobilenetv2)
@@ -32,7 +32,7 @@ old_module("zoofleet.models.quantization.inception_v3", quantized_inception)
 old_module("zoofleet.models.quantization.mobilenet_v2", quantized_v2)
 old_module("zoofleet.models.quantization.mobilenet_v3", quantized_v3)
 
-# Classification and segmentation
+# Deprecated constructor arguments of classification and segmentation models. Each dict maps old names to new ones.
 
 old_arguments(resnet.BasicBlock, {"in_channels": "inplanes"})
 old_arguments(resnet.Bottleneck, {"in_channels": "inplanes"})
@@ -62,7 +62,7 @@ def _block_config(
     stride: int,
     dilation: int = 1,
 ) -> None:
-    # The new form rounds channels to multiples of 8; this one takes them as they are.
+    # Unlike the current constructor, this signature does not round channels to multiples of 8.
     self.input_channels, self.expanded_channels, self.out_channels = input_channels, expanded_channels, out_channels
     self.kernel, self.use_se, self.use_hs, self.stride, self.dilation = kernel, use_se, use_hs, stride, dilation
 
@@ -88,7 +88,7 @@ def _lraspp(self: Any, *, backbone: nn.Module, classifier: nn.Module) -> None:
     self.backbone, self.classifier = backbone, classifier
 
 
-# Detector options
+# Deprecated dataclasses that grouped a detector's options, which are now separate constructor arguments.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +99,7 @@ class _Options:
             check(**{field.name: getattr(self, field.name)})
 
     def _attributes(self) -> dict[str, Any]:
-        """Return the options as the model's attributes, which its constructor also takes."""
+        """Return the options keyed by the model's attribute names, which are also its constructor arguments."""
         return asdict(self)
 
     @classmethod
@@ -109,7 +109,7 @@ class _Options:
 
 @dataclass(frozen=True, kw_only=True)
 class FCOSOptions(_Options):
-    """The arguments of `FCOS` with these names."""
+    """Deprecated container for the `FCOS` arguments of the same names."""
 
     score_thresh: float = 0.2
     nms_thresh: float = 0.6
@@ -119,7 +119,7 @@ class FCOSOptions(_Options):
 
 @dataclass(frozen=True, kw_only=True)
 class RetinaNetOptions(_Options):
-    """The arguments of `RetinaNet` with these names."""
+    """Deprecated container for the `RetinaNet` arguments of the same names."""
 
     score_thresh: float = 0.05
     nms_thresh: float = 0.5
@@ -131,7 +131,7 @@ class RetinaNetOptions(_Options):
 
 @dataclass(frozen=True, kw_only=True)
 class SSDOptions(_Options):
-    """The arguments of `SSD` with these names."""
+    """Deprecated container for the `SSD` arguments of the same names."""
 
     score_thresh: float = 0.01
     nms_thresh: float = 0.45
@@ -143,7 +143,7 @@ class SSDOptions(_Options):
 
 @dataclass(frozen=True, kw_only=True)
 class RoIOptions(_Options):
-    """The arguments of `RoIHeads` with these names."""
+    """Deprecated container for the `RoIHeads` arguments of the same names."""
 
     score_thresh: float = 0.05
     nms_thresh: float = 0.5
@@ -156,7 +156,11 @@ class RoIOptions(_Options):
 
 @dataclass(frozen=True, kw_only=True)
 class RPNOptions(_Options):
-    """The arguments of `RegionProposalNetwork`, which takes each `top_n` pair as one mapping."""
+    """Deprecated container for the `RegionProposalNetwork` arguments of the same names.
+
+    The fields `pre_nms_top_n_train` and `pre_nms_top_n_test` together become its dict argument
+    `pre_nms_top_n={"training": ..., "testing": ...}`, and likewise for `post_nms_top_n`.
+    """
 
     pre_nms_top_n_train: int = 2000
     pre_nms_top_n_test: int = 1000
@@ -189,7 +193,8 @@ def _add_options(module: Any, model: type, options: type[_Options]) -> None:
         return vars(self)["options"] if "options" in vars(self) else options._of(self)
 
     def put(self: Any, value: Any) -> None:
-        # Anything else is a subclass's own attribute of this name.
+        # Assigning the deprecated options dataclass to `model.options` sets one model attribute per field. Any other
+        # value comes from a user's subclass with its own `options` attribute, so store it unchanged.
         vars(self).update(value._attributes() if isinstance(value, options) else {"options": value})
 
     old_name(module, options.__name__, options, f"the arguments of {model.__name__}")
@@ -202,7 +207,7 @@ _add_options(ssd, ssd.SSD, SSDOptions)
 _add_options(roi_heads, roi_heads.RoIHeads, RoIOptions)
 _add_options(rpn, rpn.RegionProposalNetwork, RPNOptions)
 
-# Detector parts
+# Deprecated arguments, properties and constructor signatures of detector submodules.
 
 old_arguments(rpn.RegionProposalNetwork, {"batch": "images"}, "forward")
 old_property(roi_heads.RoIHeads, "has_masks", "has_mask()", roi_heads.RoIHeads.has_mask)
@@ -230,13 +235,13 @@ def _roi_heads(
 
 @old_method(roi_heads.RoIHeads, "mask_roi_pool, mask_head and mask_predictor")
 def add_mask_branch(self: Any, roi_pool: nn.Module, head: nn.Module, predictor: nn.Module) -> None:
-    """Set the modules that find masks."""
+    """Set the modules that predict masks."""
     self.mask_roi_pool, self.mask_head, self.mask_predictor = roi_pool, head, predictor
 
 
 @old_method(roi_heads.RoIHeads, "keypoint_roi_pool, keypoint_head and keypoint_predictor")
 def add_keypoint_branch(self: Any, roi_pool: nn.Module, head: nn.Module, predictor: nn.Module) -> None:
-    """Set the modules that find keypoints."""
+    """Set the modules that predict keypoints."""
     self.keypoint_roi_pool, self.keypoint_head, self.keypoint_predictor = roi_pool, head, predictor
 
 
@@ -268,14 +273,15 @@ def _has_size(_: Any, first: object = (), *args: Any, **kwargs: Any) -> bool:
 def _anchors(self: Any, image_size: tuple[int, int], feature_maps: Sequence[Tensor]) -> Tensor:
     images = ImageList(torch.empty(1, 0, *image_size), [image_size])
     anchors: Tensor = anchor_utils._Generator.forward(self, images, feature_maps)[0]
-    return anchors.clone()  # the original is cached
+    return anchors.clone()  # Return a copy, so that the caller cannot modify the generator's cached anchors.
 
 
 @old_signature(ssd.SSD)
 def _ssd(
     self: Any, *, backbone: nn.Module, anchor_generator: Any, head: nn.Module, transform: Any, options: SSDOptions
 ) -> None:
-    # The size and the number of classes only shape the default transform and head.
+    # The image size (1, 1) and the class count 1 are placeholders. `SSD` uses them only for its default head and
+    # transform, and both are replaced by the ones given here.
     ssd.SSD.__init__(self, backbone, anchor_generator, (1, 1), 1, head=head, **options._attributes())
     self.transform = transform
 
@@ -294,7 +300,7 @@ def ssd_head(
     block: Callable[[int, int], nn.Module],
     init: Callable[[nn.Module], None],
 ) -> ssd.SSDHead:
-    """Return an `SSDHead` with one `block(in_channels, out_channels)` per feature map, initialised by `init`."""
+    """Return an `SSDHead` with one `block(in_channels, out_channels)` per feature map, initialized by `init`."""
 
     def scoring_head(columns: int) -> ssd.SSDScoringHead:
         blocks = nn.ModuleList(block(c, a * columns) for c, a in zip(in_channels, num_anchors, strict=True))
@@ -315,18 +321,18 @@ def map_channels(backbone: nn.Module, size: tuple[int, int]) -> list[int]:
 old_name(ssd, "ssd_head", ssd_head, "SSDHead")
 old_name(ssd, "map_channels", map_channels, "SSD without a head, which finds the channels itself")
 
-# Operators
+# Deprecated functions of `zoofleet.models.ops`.
 
 
 def rle_encode(masks: Tensor) -> list[bytes]:
-    """Return COCO's compressed `counts` of each mask in a bool or uint8 tensor (N, H, W)."""
+    """Encode each mask of a bool or uint8 tensor (N, H, W) in COCO's compressed run-length encoding."""
     if masks.ndim != 3 or masks.dtype not in (torch.bool, torch.uint8):
         raise InvalidArgumentError(f"masks are {masks.dtype} {tuple(masks.shape)}; accepted: bool or uint8 (N, H, W)")
     return [rle.encode(mask) for mask in masks.cpu().numpy()]
 
 
 def rle_encode_labels(label_map: Tensor) -> dict[int, bytes]:
-    """Return COCO's compressed `counts` of each label in a uint8 tensor (H, W), in ascending order."""
+    """Map each label in a uint8 label map (H, W), in ascending order, to its mask in COCO's run-length encoding."""
     if label_map.ndim != 2 or label_map.dtype != torch.uint8:
         raise InvalidArgumentError(f"label_map is {label_map.dtype} {tuple(label_map.shape)}; accepted: uint8 (H, W)")
     labels = label_map.cpu()

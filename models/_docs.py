@@ -1,4 +1,4 @@
-"""The parts of a builder's docstring that the registry adds to what the builder itself says."""
+"""Builds the docstrings of model builders such as `resnet50`, by merging shared Args and Raises into their own."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ _ENTRY = re.compile(r"^ {4}(?=\S)", re.MULTILINE)
 
 
 def entries(fn: Callable[..., Any], section: str) -> dict[str, str]:
-    """The entries of a section of a function's docstring.
+    """Parse one section of a function's docstring.
 
     Args:
-        fn: a function with a docstring in Google's style.
+        fn: a function with a Google-style docstring.
         section: `Args` or `Raises`.
 
     Returns:
-        Parameter or error to the sentence about it, on one line.
+        A dict from each parameter or exception name to its description, joined into one line.
     """
     text = _sections(fn)[1].get(section, "")
     pairs = (entry.partition(":") for entry in _ENTRY.split(text) if entry.strip())
@@ -34,12 +34,12 @@ def entries(fn: Callable[..., Any], section: str) -> dict[str, str]:
 def merged(
     fn: Callable[..., Any], args: Mapping[str, str], raises: Iterable[Mapping[str, str]], order: Iterable[str]
 ) -> str:
-    """A function's docstring with the paper that its module names, and with further entries among those of its own.
+    """Return a function's docstring, extended with its module's paper citation and with extra entries.
 
     Args:
-        fn: a function with a docstring in Google's style.
-        args: parameters to the sentences about them. Where the function has an entry for one, its own entry counts.
-        raises: errors to the sentences about them, which follow what is said before about the same errors.
+        fn: a function with a Google-style docstring.
+        args: extra parameter descriptions, by name. The function's own entries take precedence.
+        raises: extra exception descriptions, by name. Each is appended to any earlier description of that exception.
         order: the names of all parameters, such as `weights` and `**kwargs`, in the order in which they are listed.
 
     Returns:
@@ -59,7 +59,7 @@ def merged(
 
 
 def _sections(fn: Callable[..., Any]) -> tuple[str, dict[str, str]]:
-    """What stands before the sections of a docstring, and the text of each section."""
+    """Split a docstring into the text before its first section and a dict of the sections."""
     intro, *rest = _SECTION.split(inspect.cleandoc(fn.__doc__ or ""))
     return intro, dict(zip(rest[::2], rest[1::2], strict=True))
 

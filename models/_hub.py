@@ -1,8 +1,9 @@
-"""Published weights on their way into a model: fetched, checked, and read without running code.
+"""Downloads, verifies and loads published weights without executing any code from the files.
 
-The cache is torch.hub's own (`$TORCH_HOME/hub/checkpoints`, by default under `~/.cache/torch`), with its file names, so
-what other programs fetched is found here and the other way round. A file that turns out not to be what it should is not
-left there unless it was there before. Weights that come with the repository are read where they stand.
+Downloads use torch.hub's cache directory (`$TORCH_HOME/hub/checkpoints`, by default under `~/.cache/torch`) and file
+names, so they are shared with other programs. A newly downloaded file is deleted if it is invalid. A file that was
+cached earlier is never deleted, because another program may own it. Weights that ship with the repository are read in
+place.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ _given: Final[ContextVar[_Given | None]] = ContextVar("_given", default=None)
 
 @contextmanager
 def given_state(state: Mapping[str, Any] | None, *, assign: bool) -> Iterator[None]:
-    """Have `load_weights` take a state dict in this thread instead of reading the file.
+    """Make `load_weights` use the given state dict instead of reading the weights file, in this thread only.
 
     Args:
-        state: what the file holds. It must not be used again where `assign` is set. None to load nothing.
-        assign: whether its tensors become the model's own; otherwise they are copied into the model's.
+        state: the contents of the weights file, or None to skip loading. Do not reuse it if `assign` is true.
+        assign: if true, the model takes ownership of the tensors instead of copying them.
     """
     token = _given.set(_Given(state, assign))
     try:
@@ -55,13 +56,13 @@ def load_weights(model: nn.Module, weights: WeightsEnum, progress: bool = True) 
     """Load published weights into a model that was built for them.
 
     Args:
-        model: its parameters and buffers are overwritten; unusable if this raises.
-        weights: which ones.
+        model: the model to load into. It is unusable if this function raises.
+        weights: the weights to load.
         progress: write a progress line to stderr while downloading.
 
     Raises:
         WeightsUnavailableError: neither the cache nor the URL, checkout or mirror has the file.
-        InvalidWeightsError: the file is not the published one, holds code, or does not fit the model to the letter.
+        InvalidWeightsError: the file is not the published one, contains code, or does not match the model exactly.
     """
     given = _given.get()
     if given is not None:
@@ -73,21 +74,22 @@ def load_weights(model: nn.Module, weights: WeightsEnum, progress: bool = True) 
 
 
 def assign_weights(model: nn.Module, weights: WeightsEnum, state: Mapping[str, Any], *, assign: bool = False) -> None:
-    """Put a state dict into a model.
+    """Load a state dict into a model, requiring an exact match.
 
     Args:
-        model: its parameters and buffers are overwritten, in their own dtypes; unusable if this raises.
-        weights: where the state comes from, named in the error.
+        model: the model to load into. Its tensors keep their dtypes. It is unusable if this function raises.
+        weights: the source of the state dict, for error messages.
         state: must have the model's keys and shapes.
-        assign: whether its tensors become the model's own where they can, rather than being copied.
+        assign: if true, the model takes ownership of the tensors when possible instead of copying them.
 
     Raises:
-        InvalidWeightsError: it does not; the message names the first differences.
+        InvalidWeightsError: the keys or shapes do not match. The message lists the first differences.
     """
     dtypes = [tensor.dtype for tensor in _tensors(model)]
     try:
         missing, unexpected = model.load_state_dict(state, strict=False, assign=assign)
-    except (RuntimeError, KeyError, TypeError, ValueError) as error:  # all but the first come from INT8 layers
+    # Quantized layers raise KeyError, TypeError or ValueError for a mismatched state dict, instead of RuntimeError.
+    except (RuntimeError, KeyError, TypeError, ValueError) as error:
         raise InvalidWeightsError(f"{weights!r} does not fit {type(model).__name__}: {error}"[:2000]) from error
     if missing or unexpected:
         raise InvalidWeightsError(
@@ -104,7 +106,11 @@ def assign_weights(model: nn.Module, weights: WeightsEnum, state: Mapping[str, A
 
 @contextmanager
 def own_tensors(model: nn.Module) -> Iterator[None]:
-    """Give the tensors that the block assigns to a model their former dtypes, and memory of their own."""
+    """Wrap a call of `load_state_dict(assign=True)`, which makes the model use a checkpoint's tensors as they are.
+
+    On exit, cast each parameter and buffer back to the dtype that it had on entry, and copy any that shares its memory
+    with another tensor or is not contiguous.
+    """
     dtypes = [tensor.dtype for tensor in _tensors(model)]
     yield
     _own(model, dtypes)
@@ -115,7 +121,11 @@ def _tensors(model: nn.Module) -> Iterator[Tensor]:
 
 
 def _own(model: nn.Module, dtypes: list[torch.dtype]) -> None:
-    """Give each tensor that was assigned the dtype, and memory of its own, as it would have had it been copied."""
+    """Fix up a model's parameters and buffers after `load_state_dict(assign=True)` replaced them with a file's.
+
+    Cast each to its original dtype, given in `dtypes`, and copy it if it shares its memory or is not contiguous. The
+    result is the same as if the values had been copied into the model.
+    """
     seen = set()
     for tensor, dtype in zip(_tensors(model), dtypes, strict=True):
         memory = tensor.untyped_storage()
@@ -130,13 +140,13 @@ def load_state_dict(url: str, *, progress: bool, check_hash: bool) -> dict[str, 
     """Fetch a weight file unless it is cached, and read it onto the CPU.
 
     Args:
-        url: where it is published; http, https or file, or a path in Zoofleet's repository.
+        url: an http, https or file URL, or a path in Zoofleet's repository.
         progress: write a progress line to stderr while downloading.
         check_hash: compare the file, cached or fetched, with the SHA-256 prefix in its name.
 
     Raises:
         WeightsUnavailableError: neither the cache nor the URL, checkout or mirror has the file.
-        InvalidWeightsError: the file's hash is wrong, it holds code, or it is no state dict.
+        InvalidWeightsError: the file has the wrong hash, contains code, or is not a state dict.
     """
     with cached_if_valid(url):
         report = _ProgressLine(url) if progress else None
@@ -153,7 +163,8 @@ def load_state_dict(url: str, *, progress: bool, check_hash: bool) -> dict[str, 
 
 def _reader(path: Path) -> Callable[[Path], Any]:
     if path.suffix == ".safetensors":
-        # Imported here, since from a checkout torch.hub builds all other models without it.
+        # Import safetensors only when a file needs it, so that `torch.hub.load` can build the models with other weight
+        # formats even if that package is not installed.
         from safetensors.torch import load_file
 
         return load_file
@@ -162,7 +173,7 @@ def _reader(path: Path) -> Callable[[Path], Any]:
 
 @contextmanager
 def cached_if_valid(url: str) -> Iterator[None]:
-    """Where its block finds the URL's file invalid, that file leaves the cache, unless it was there before."""
+    """Delete the URL's file from the cache if the block raises `InvalidWeightsError`, unless it was cached before."""
     path = download.cache_dir() / download.file_name(url)
     was_there = path.exists()
     try:
@@ -174,7 +185,7 @@ def cached_if_valid(url: str) -> Iterator[None]:
 
 
 class _ProgressLine:
-    """Says on stderr what is downloaded and, on a terminal, how far it is."""
+    """Prints the URL being downloaded to stderr, and also the progress if stderr is a terminal."""
 
     def __init__(self, url: str) -> None:
         self._url = url

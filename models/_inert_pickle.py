@@ -1,7 +1,8 @@
-"""Reads a file of `torch.save` as plain data.
+"""Reads a `torch.save` file as plain data, without executing code.
 
-`torch.load(weights_only=True)` refuses pickle protocol 4 and most training metadata. Here no class or function that
-a file names is ever imported or called: each becomes an `Inert` record, and tensors are built from those records.
+`torch.load(weights_only=True)` rejects pickle protocol 4 and most training metadata. This reader never imports or calls
+a class or function that the file refers to. Each becomes an `Inert` placeholder, and tensors are rebuilt from those
+placeholders.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ __all__ = ["TorchFile"]
 
 _LEGACY_MAGIC: Final = 0x1950A86A20F9469CFC6C
 _ZIP_HEADER: Final = struct.Struct("<26xHH")
-"""A local file header, which ends with the lengths of the name and the extra field."""
+"""The fixed part of the header before each file in a ZIP archive.
+
+It skips 26 bytes, then reads the lengths of the file name and of the extra field, which the file's data follows.
+"""
 
 _DTYPES: Final = {
     "FloatStorage": torch.float32,
@@ -46,14 +50,15 @@ _WRAPPERS: Final = ("_rebuild_parameter", "_rebuild_parameter_with_state", "_reb
 
 
 class TorchFile:
-    """A file of `torch.save`. It is mapped, so that optimizer state is never read into memory.
+    """A `torch.save` file. It is memory-mapped, so unused data such as optimizer state is never read.
 
     Attributes:
-        content: what was saved, with `Inert` objects in place of all but built-in values.
+        content: the unpickled object, with `Inert` placeholders for everything except built-in values.
 
     Raises:
-        InvalidWeightsError: it is a TorchScript program, another kind of archive, or calls the operating system.
-        Exception: of any class, if it is damaged.
+        InvalidWeightsError: the file is a TorchScript program or another kind of archive, or its pickle calls operating
+            system functions.
+        Exception: a damaged file can raise any exception type.
     """
 
     def __init__(self, path: Path) -> None:
@@ -64,15 +69,22 @@ class TorchFile:
             self.content = self._read_zip(file) if bytes(self._data[:2]) == b"PK" else self._read_legacy(file)
 
     def tensor(self, value: Any) -> Tensor | None:
-        """Return the dense tensor that a value of `content` stands for, without copying it, or None."""
+        """Return the tensor that an unpickled value stands for, or None if the value is not a dense tensor.
+
+        Unpickling leaves an `Inert` record of the call that would have rebuilt the tensor. This method reads the dtype,
+        shape and strides from that record, and returns a view of the file's data.
+        """
         if not isinstance(value, Inert):
             return None
         name, arguments = value.name, value.arguments
-        if name == "_rebuild_from_type_v2":  # a subclass of Tensor
+        # torch pickles a Tensor subclass as this call around the plain tensor's rebuild function and arguments.
+        if name == "_rebuild_from_type_v2":
             name, arguments = arguments[0].name, arguments[2]
         if name in _WRAPPERS:
             return self.tensor(arguments[0])
-        if name not in _TENSORS or any(arguments[6:]):  # the last marks a negated or conjugated view
+        # Skip anything but a plain tensor. The optional seventh argument flags a lazily negated or conjugated view,
+        # whose stored values are not its real ones.
+        if name not in _TENSORS or any(arguments[6:]):
             return None
         (_, storage_type, key, *_), offset, shape, strides = arguments[:4]
         dtype, data = _DTYPES[storage_type.name], self._storages[key]
@@ -116,7 +128,8 @@ class TorchFile:
             raise InvalidWeightsError(f"the file is a pickle that torch.save did not write; {REMEDY}")
         _version, _system, content, keys = (self._load(file) for _ in range(4))
         start = file.tell()
-        for key in keys:  # each storage follows its number of elements
+        # The raw tensor data follows the pickles: for each storage, an 8-byte element count, then the elements.
+        for key in keys:
             dtype = _DTYPES.get(self._storage_types[key].name, torch.uint8)
             size = int.from_bytes(self._slice(start, 8), "little") * dtype.itemsize
             self._storages[key] = self._slice(start + 8, size)

@@ -1,7 +1,7 @@
 """Layers that several architectures share.
 
-In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or a
-map.
+In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or
+feature map.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ Layer = Callable[..., nn.Module]
 
 
 class _ConvNormActivation(nn.Sequential):
-    """Convolution, normalisation and activation, numbered 0, 1, 2 in the state dict.
+    """Convolution, normalization and activation, at indices 0, 1 and 2 in the state dict.
 
     Args:
         in_channels: channels of the input.
         out_channels: channels of the output.
         kernel_size: kernel size of the convolution, one number or one for each axis.
         stride: stride of the convolution.
-        padding: padding of the convolution; None keeps the size at stride 1, for odd kernels.
+        padding: padding of the convolution. None preserves the input size for stride 1 and odd kernel sizes.
         groups: number of groups of the convolution.
-        norm_layer: makes a normalisation layer from its number of channels, `out_channels`; None for none.
-        activation_layer: makes the activation; None for none.
+        norm_layer: normalization layer factory, called with `out_channels`; None to omit normalization.
+        activation_layer: activation layer factory; None to omit the activation.
         dilation: dilation of the convolution.
         inplace: passed to the activation; None for activations that do not take it.
-        bias: whether the convolution has a bias; None gives it one where there is no normalisation.
+        bias: whether the convolution has a bias. None adds a bias only if there is no normalization.
     """
 
     _conv: ClassVar[type[nn.Conv2d | nn.Conv3d]]
@@ -135,9 +135,9 @@ class SqueezeExcitation(nn.Module):
 
     Args:
         input_channels: channels of input and output.
-        squeeze_channels: channels between the gate's two layers.
-        activation: between the two layers.
-        scale_activation: after them, giving the gate.
+        squeeze_channels: hidden channels of the gate.
+        activation: activation between the gate's two layers.
+        scale_activation: activation after the second layer, which produces the gate values.
     """
 
     def __init__(
@@ -155,35 +155,35 @@ class SqueezeExcitation(nn.Module):
         self.scale_activation = scale_activation()
 
     def gate(self, x: Tensor) -> Tensor:
-        """(N, C, H, W) to the gate (N, C, 1, 1)."""
+        """Compute the gate (N, C, 1, 1) for an input (N, C, H, W)."""
         gate: Tensor = self.scale_activation(self.fc2(self.activation(self.fc1(self.avgpool(x)))))
         return gate
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, C, H, W) to the same shape."""
+        """Map (N, C, H, W) to a tensor of the same shape."""
         return self.gate(x) * x
 
 
 def make_divisible(value: float, divisor: int = 8) -> int:
-    """The multiple of `divisor` nearest to `value`, but at least `divisor` and not under 0.9 of `value`."""
+    """Round `value` to the nearest multiple of `divisor` that is at least `divisor` and at least 90% of `value`."""
     rounded = max(divisor, int(value + divisor / 2) // divisor * divisor)
     return rounded + divisor if rounded < 0.9 * value else rounded
 
 
 def stochastic_depth(input: Tensor, p: float, mode: str, training: bool = True) -> Tensor:  # noqa: A002
-    """In training, drop a residual branch (https://arxiv.org/abs/1603.09382).
+    """Randomly drop a residual branch during training (https://arxiv.org/abs/1603.09382).
 
     Args:
-        input: (N, ...), floating.
-        p: probability that a branch becomes 0; what is not dropped is divided by 1 - p.
-        mode: `row` to draw for each sample, `batch` for all of them at once.
-        training: without, the input comes back.
+        input: the branch's output, a floating-point tensor (N, ...).
+        p: probability of zeroing the branch. Branches that are kept are divided by 1 - p.
+        mode: `row` to decide for each sample independently, or `batch` to decide once for the whole batch.
+        training: if false, return the input unchanged.
 
     Returns:
-        The same shape.
+        A tensor with the shape of `input`.
 
     Raises:
-        InvalidArgumentError: p is not in [0, 1], or another mode.
+        InvalidArgumentError: `p` is not in [0, 1], or `mode` is not `row` or `batch`.
     """
     if not 0 <= p <= 1:
         raise InvalidArgumentError(f"the probability of dropping a branch must be in [0, 1], got {p!r}")
@@ -192,7 +192,8 @@ def stochastic_depth(input: Tensor, p: float, mode: str, training: bool = True) 
     if not training or p == 0:
         return input
     rows = input.shape[0] if mode == "row" else 1
-    kept = torch.empty((rows,) + (1,) * (input.dim() - 1), dtype=input.dtype, device=input.device)  # (N, 1, ...)
+    # The shape (rows, 1, ..., 1) broadcasts each keep-or-drop decision over the other axes.
+    kept = torch.empty((rows,) + (1,) * (input.dim() - 1), dtype=input.dtype, device=input.device)
     kept.bernoulli_(1 - p)
     return input * (kept / (1 - p) if p < 1 else kept)
 
@@ -201,11 +202,11 @@ class StochasticDepth(nn.Module):
     """`stochastic_depth` as a module, active in training.
 
     Args:
-        p: probability that a branch becomes 0.
-        mode: `row` to draw for each sample, `batch` for all of them at once.
+        p: probability of zeroing the branch.
+        mode: `row` to decide for each sample independently, or `batch` to decide once for the whole batch.
 
     Raises:
-        InvalidArgumentError: p is not in [0, 1], or another mode.
+        InvalidArgumentError: `p` is not in [0, 1], or `mode` is not `row` or `batch`.
     """
 
     def __init__(self, p: float, mode: str = "row") -> None:
@@ -215,11 +216,11 @@ class StochasticDepth(nn.Module):
         self.mode = mode
 
     def forward(self, input: Tensor) -> Tensor:  # noqa: A002 -- the reference's name
-        """(N, ...) to the same shape."""
+        """Map (N, ...) to a tensor of the same shape."""
         return stochastic_depth(input, self.p, self.mode, self.training)
 
     def extra_repr(self) -> str:
-        """For printing the module."""
+        """Return the settings shown in the module's repr."""
         return f"p={self.p}, mode={self.mode}"
 
 
@@ -235,25 +236,25 @@ class Permute(nn.Module):
         self.dims = tuple(dims)
 
     def forward(self, x: Tensor) -> Tensor:
-        """A view of the input."""
+        """Return a permuted view of the input."""
         return x.permute(self.dims)
 
     def extra_repr(self) -> str:
-        """For printing the module."""
+        """Return the settings shown in the module's repr."""
         return f"dims={self.dims}"
 
 
 class MLP(nn.Sequential):
-    """Linear layers over the last axis, each but the last with normalisation and activation, and all with dropout.
+    """Multilayer perceptron over the last axis. Hidden layers have normalization and activation; all have dropout.
 
     Args:
         in_channels: number of channels of the input.
         hidden_channels: number of channels of each layer's output.
-        norm_layer: makes a normalisation layer from its number of channels; None for none.
-        activation_layer: between the layers; None for none.
+        norm_layer: normalization layer factory, called with the number of channels; None to omit normalization.
+        activation_layer: activation after each hidden layer; None to omit it.
         inplace: passed to activations and dropout; None for activations that do not take it.
         bias: whether the linear layers have a bias.
-        dropout: probability after each of them.
+        dropout: dropout probability after each linear layer.
     """
 
     def __init__(
@@ -280,7 +281,7 @@ class MLP(nn.Sequential):
         super().__init__(*layers)
 
     def init_xavier(self) -> None:
-        """Draw both layers' weights uniformly by fan-in and fan-out, and biases close to zero."""
+        """Initialize the linear layers with Xavier uniform weights and near-zero biases."""
         for layer in self:
             if isinstance(layer, nn.Linear):
                 nn.init.xavier_uniform_(layer.weight)

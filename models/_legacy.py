@@ -1,7 +1,7 @@
-"""How builders were called before the weight enums came: by position, and with `pretrained=True`.
+"""Supports the legacy ways of calling builders: positional arguments and `pretrained=True`.
 
-Code written for torchvision 0.12 and older calls builders in this way, and so does code that was never changed since
-then. Each such call works with a UserWarning that names its replacement.
+Code written for torchvision 0.12 and older calls builders this way. Such calls still work, but emit a UserWarning that
+shows the replacement.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from zoofleet.models._weights import WeightsEnum
 
 __all__ = ["by_name", "resolve"]
 
-# What `pretrained=True` meant before there was more than one weight set for a builder.
+# Matches each builder's original weight set, which is the one that `pretrained=True` selects.
 _FIRST_PUBLISHED = re.compile(r"(IMAGENET1K|COCO|COCO_WITH_VOC_LABELS|KINETICS400)(_FBGEMM|_QNNPACK)?_V1")
 
 
 def by_name(function: str, parameters: list[str], args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Give positional arguments their names, with a UserWarning that shows the call to write instead.
+    """Convert positional arguments to keyword arguments, and emit a UserWarning that shows the updated call.
 
-    Call it from the function that the user called, since the warning points two frames up.
+    Call this directly from the function that the user called, so that the warning points at the user's code.
 
     Args:
         function: the called function's name, for messages.
-        parameters: its parameters in the order of their positions.
-        args: what was passed by position.
-        kwargs: what was passed by name.
+        parameters: the function's parameter names, in positional order.
+        args: the positional arguments.
+        kwargs: the keyword arguments.
 
     Returns:
-        The arguments of `args` by name.
+        The values of `args`, keyed by parameter name.
 
     Raises:
         InvalidArgumentError: there are more arguments than parameters, or one was passed by name too.
@@ -46,7 +46,8 @@ def by_name(function: str, parameters: list[str], args: tuple[Any, ...], kwargs:
             + (f" and {', '.join(clash)} by name too" if clash else "")
             + f"; its parameters are {', '.join(parameters)}"
         )
-    # A boolean in the place of weights is the old `pretrained`, which gets its own warning.
+    # Do not warn here about a call such as `resnet50(True)`. Its only argument is the deprecated `pretrained` flag, for
+    # which `resolve` emits a more specific warning.
     if not isinstance(args[0], bool) or len(args) > 1:
         shown = ", ".join(f"{k}=..." for k in named)
         warnings.warn(f"positional arguments of {function} are deprecated; call {function}({shown})", stacklevel=3)
@@ -54,18 +55,19 @@ def by_name(function: str, parameters: list[str], args: tuple[Any, ...], kwargs:
 
 
 def resolve(kwargs: dict[str, Any], param: str, old: str, enum: type[WeightsEnum]) -> None:
-    """Replace a builder's weights in place, however they were given, by a member of their enum or None.
+    """Normalize a builder's weights argument in `kwargs`, in place, to an enum member or None.
 
-    Call it from the function that the user called, since the warning points two frames up.
+    Call this directly from the function that the user called, so that the warning points at the user's code.
 
     Args:
-        kwargs: the builder's arguments; weights that are left out stay so.
+        kwargs: the builder's arguments. If they specify no weights, they are left unchanged.
         param: the parameter that takes weights: `weights` or `weights_backbone`.
-        old: the boolean that it replaced: `pretrained` or `pretrained_backbone`.
-        enum: the weights that fit.
+        old: the deprecated boolean parameter: `pretrained` or `pretrained_backbone`.
+        enum: the enum of the builder's valid weights.
 
     Raises:
-        InvalidArgumentError: both were given, `old` is no boolean, or the weights belong to another model.
+        InvalidArgumentError: both `param` and `old` were given, `old` is not a boolean, or the weights belong to
+            another model.
         UnknownWeightsError: the enum has no member of that name.
     """
     if old in kwargs or isinstance(kwargs.get(param), bool):

@@ -1,9 +1,9 @@
-"""Models that are built for their published weights alone, without drawing random ones first.
+"""Builds models with published weights quickly, by skipping random initialization.
 
-`get_model` draws random weights even where published ones replace them, as the reference does, so that equal seeds
-leave equal numbers to what is drawn next. A server draws nothing next: here parameters stay what the allocator gave,
-and then are the file's own tensors. They are copies in memory, not a mapping of the file, so that a file that is cut or
-overwritten in place later cannot end the process (SIGBUS).
+Like torchvision, `get_model` initializes parameters randomly even if it then loads weights, so that a given seed leaves
+the random number generator in the same state. A server does not need that, so this module leaves parameters
+uninitialized and then replaces them with the file's tensors. The tensors are read into memory instead of being
+memory-mapped, so truncating or overwriting the file later cannot crash the process with SIGBUS.
 """
 
 from __future__ import annotations
@@ -26,25 +26,31 @@ _DRAWING: Final = frozenset(
     {"uniform_", "normal_", "trunc_normal_", "erfinv_"}
     | {f"{rule}_{shape}_" for rule in ("kaiming", "xavier") for shape in ("uniform", "normal")}
 )
-"""Functions of `torch.nn.init`, and methods of tensors, that draw numbers; `erfinv_` is a step of `trunc_normal_`."""
+"""The names of the torch functions that fill a tensor with random initial values. They are skipped to load faster.
+
+`erfinv_` is included because `trunc_normal_` uses it to transform its random values.
+"""
 
 _DRAWING_AGAIN: Final = frozenset({"uniform_", "normal_"})
-"""Those of them that `torch.nn.init.trunc_normal_` repeats until all numbers lie within its bounds, as zeros do."""
+"""The random fills that `torch.nn.init.trunc_normal_` repeats until all values are within its bounds.
+
+If they are skipped, the tensor holds arbitrary memory, and that loop might never end. The tensor is therefore filled
+with zeros if the next operation reads it.
+"""
 
 _quantizing: Final = threading.Lock()
-"""Converting to INT8 silences warnings, which is a setting of the process."""
+"""A lock that lets only one thread at a time build an INT8 model, which changes the process-wide warning filters."""
 
 
 def load_model(name: str, weights: WeightsEnum, **config: Any) -> nn.Module:
-    """Build a model as `get_model` does with published weights, in about the time that reading them takes.
+    """Build a model with published weights like `get_model`, but in about the time it takes to read the file.
 
-    It draws no random numbers, neither from torch's generator nor from another one, and several threads may build
-    models at once.
+    This function uses no random number generator, and is safe to call from several threads at once.
 
     Args:
         name: a registered name.
         weights: the weight set, one of the builder's.
-        **config: the builder's arguments beside `weights` and `progress`.
+        **config: the builder's arguments other than `weights` and `progress`.
 
     Returns:
         The model on the CPU, equal in all its tensors to what `get_model` returns.
@@ -55,7 +61,8 @@ def load_model(name: str, weights: WeightsEnum, **config: Any) -> nn.Module:
     """
     converts = bool(config.get("quantize"))
     with cached_if_valid(weights.url):
-        state = weights.get_state_dict(progress=False)  # what may take minutes happens outside of the lock
+        # Read the weights before taking the quantization lock below, because a download can take minutes.
+        state = weights.get_state_dict(progress=False)
         with (
             _quantizing if converts else contextlib.nullcontext(),
             _Undrawn(zeros=converts),
@@ -65,24 +72,24 @@ def load_model(name: str, weights: WeightsEnum, **config: Any) -> nn.Module:
 
 
 def empty_model(name: str, **config: Any) -> nn.Module:
-    """Build a model whose parameters are uninitialized, to be replaced. Backbone weights are not downloaded."""
+    """Build a model with uninitialized parameters, for the caller to load. Backbone weights are not downloaded."""
     with _Undrawn(zeros=False), given_state(None, assign=False):
         return get_model(name, weights=None, progress=False, **config)
 
 
 class _Undrawn(TorchFunctionMode):
-    """Within it, what would draw random numbers in this thread draws none.
+    """A context manager that skips random initialization in the current thread.
 
     Args:
-        zeros: whether to fill with zeros all that would be drawn, where something is computed from it: INT8 layers are
-            made by packing the float ones. Otherwise most of it is left as it is, and its memory is never touched.
+        zeros: fill the skipped tensors with zeros. Use this if they are read before loading, as when float layers are
+            packed into INT8 layers. Otherwise, most stay uninitialized and their memory is never touched.
     """
 
     def __init__(self, *, zeros: bool) -> None:
         super().__init__()
         self._zeros = zeros
         self._last: Tensor | None = None
-        """What the last function would have drawn. It gets zeros only where the next one reads it."""
+        """The tensor whose initialization was just skipped. It is zeroed only if the next operation reads it."""
 
     def __torch_function__(
         self,

@@ -1,4 +1,4 @@
-"""Adapts the tensors of common fine-tuning recipes to a builder, and infers what they reveal about their training."""
+"""Adapts checkpoints from common fine-tuning recipes to a builder, and infers settings from their tensors."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ _NORMALIZATION: Final = re.compile(r"(.*\.)?((img|image|imagenet|input|norm|pixe
 
 
 def adapt(builder: str, found: Found, probe: Mapping[str, Tensor], config: CustomConfig) -> CustomConfig:
-    """Change a model's tensors in place to those that the builder has, and return the config that serves them.
+    """Convert a model's tensors in place to the builder's layout, and return the config needed to serve them.
 
     Args:
-        builder: the builder.
-        found: the model.
+        builder: the builder's name.
+        found: the model found in the checkpoint.
         probe: the builder's state dict.
         config: what the user specified, with the inferred arguments.
 
@@ -44,7 +44,9 @@ def adapt(builder: str, found: Found, probe: Mapping[str, Tensor], config: Custo
     preprocessing = _normalization(found, config.preprocessing)
     if _add_channels(found, probe, preprocessing):
         preprocessing = dataclasses.replace(preprocessing, grayscale=True)
-        if builder in ("googlenet", "inception_v3"):  # their input transform needs three channels
+        # With `like` set to published weights, these two models rescale R, G and B differently, which would be wrong
+        # for grayscale input. `like=RANDOM` turns that rescaling off.
+        if builder in ("googlenet", "inception_v3"):
             config = dataclasses.replace(config, like=RANDOM)
     activation = _activation(found, config) if task in ("classification", "video") else ""
     return dataclasses.replace(config, preprocessing=preprocessing, activation=activation)
@@ -59,7 +61,11 @@ def _add_bias(found: Found, probe: Mapping[str, Tensor]) -> None:
 
 
 def _normalization(found: Found, given: Preprocessing) -> Preprocessing:
-    """Use the mean and deviation that a wrapper around the model saved as buffers, unless the user gave some."""
+    """Return the preprocessing settings `given`, with the input mean and std from the checkpoint if it has them.
+
+    Some training scripts wrap the model in a module that normalizes images, and so save buffers such as `mean` and
+    `std`. These are ignored if the user specified either setting.
+    """
     keys = [(match["name"], key) for key in found.outside if (match := _NORMALIZATION.fullmatch(key))]
     if given.mean or given.std or sorted(name for name, _ in keys) != ["mean", "std"]:
         return given
@@ -74,7 +80,11 @@ def _normalization(found: Found, given: Preprocessing) -> Preprocessing:
 
 
 def _add_channels(found: Found, probe: Mapping[str, Tensor], given: Preprocessing) -> bool:
-    """Spread a first layer that has one channel over R, G and B, and return whether it had one."""
+    """Adapt a model that was trained on grayscale images to RGB input, and return whether it was such a model.
+
+    If the first convolution in `found.state` has one input channel, replace its weight with three copies, scaled by the
+    shares of R, G and B in a gray value. The convolution then converts to grayscale itself.
+    """
     key, wanted = next((key, tensor) for key, tensor in probe.items() if tensor.ndim > 3 and tensor.shape[1] == 3)
     weight = found.state.get(key)
     if weight is None or weight.shape != (len(wanted), 1, *wanted.shape[2:]):

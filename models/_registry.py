@@ -1,4 +1,4 @@
-"""The registry: builders by name, with their weight sets, and the calling conventions all of them share."""
+"""The model registry: maps names to builders and their weights, and gives all builders a common interface."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ M_co = TypeVar("M_co", bound=nn.Module, covariant=True)
 
 
 class Builder(Protocol[M_co]):
-    """A registered builder: `weights` may be a member, the name of one, or None."""
+    """A registered builder. `weights` may be a weights enum member, a member's name, or None."""
 
     def __call__(
         self, *args: Any, weights: WeightsEnum | str | None = None, progress: bool = True, **kwargs: Any
@@ -60,7 +60,7 @@ def load_published(model: nn.Module, *, weights: WeightsEnum | None = None, prog
 
     Args:
         model: its parameters and buffers are overwritten.
-        weights: the weight set; None for leaving the model as it is.
+        weights: the weights to load, or None to leave the model unchanged.
         progress: write a progress line to stderr while the weights are downloaded.
 
     Raises:
@@ -80,36 +80,40 @@ def register_model(
     fixed: Mapping[str, Callable[[Mapping[str, Any]], Any]] = MappingProxyType({}),
     finish: Sequence[Callable[..., None]] = (load_published,),
 ) -> Callable[[Callable[..., M]], Builder[M]]:
-    """Register a builder, whose body only builds: the registry loads the weights into the model that it returns.
+    """Register a function that constructs a model. The registry wraps it in a builder that also loads the weights.
 
-    The registered builder takes the body's parameters and those of the steps in `finish`: by default `weights` and
-    `progress`. The body declares those alone that it needs: `weights` where the model depends on them, as a member or
-    None and never as a name, and `progress` where it downloads a backbone. It gets `weights_backbone=None` where there
-    are `weights`. It gets `num_classes` and the options of `fixed` as the weights have them, and does not get those
-    that the caller gave as None, so that its own defaults are the numbers themselves.
+    The builder accepts the parameters of the decorated function and of the `finish` steps, which by default are
+    `weights` and `progress`. The function declares only the ones it needs: `weights` if the architecture depends on
+    them (always an enum member or None, never a string), and `progress` if it downloads a backbone.
 
-    The registered builder may also be called as `zoofleet.models._legacy` says. Its docstring is the body's, which
-    describes the body's own parameters, with entries for the steps' parameters and errors.
+    If `weights` is given, the function receives `weights_backbone=None`, and `num_classes` and the options in `fixed`
+    are set from the weights. Otherwise, passing None for one of these options selects the function's default, so the
+    function can declare concrete default values.
+
+    The builder also accepts the deprecated calls described in `zoofleet.models._legacy`. Its docstring is the
+    function's docstring, extended with the parameters and exceptions of the `finish` steps.
 
     Args:
         weights: the builder's weight sets.
-        weights_backbone: the weight sets of its backbone, where the body declares `weights_backbone`.
-        unquantized: the weight sets it takes instead of `weights` unless it is called with `quantize=True`.
-        name: registered name, where it is not the function's.
-        fixed: the options that weights fix, beside `num_classes`, each with what takes its value from their `meta`.
-        finish: what is done, in order, with the model that the body returned. Each step is called with the model and,
-            by name, those of the builder's arguments that it declares, with the body's defaults before its own.
+        weights_backbone: the weight sets of the backbone, if the function declares `weights_backbone`.
+        unquantized: the weight sets to accept instead of `weights` when the builder is called without `quantize=True`.
+        name: the name to register. Defaults to the function's name.
+        fixed: the options other than `num_classes` that the weights determine. Maps each option to a function that
+            reads its value from the weights' `meta`.
+        finish: steps to run on the constructed model, in order. Each is called with the model and, as keywords, the
+            builder arguments that it declares. The function's defaults take precedence over the step's.
 
     Raises:
         AlreadyExistsError: the name is registered already.
-        InternalError: name, function or weights differ from the catalog's.
+        InternalError: the name, function or weights do not match the catalog.
     """
 
     def register(fn: Callable[..., M]) -> Builder[M]:
         key = name or fn.__name__
         _check_catalog(key, fn.__name__, weights)
         own = inspect.signature(fn).parameters
-        steps = [dict(list(inspect.signature(step).parameters.items())[1:]) for step in finish]  # but for the model
+        # The parameters of each `finish` function by name, except the first, which receives the model.
+        steps = [dict(list(inspect.signature(step).parameters.items())[1:]) for step in finish]
         parameters = functools.reduce(operator.or_, [*steps, own])
         positions = [p.name for p in parameters.values() if p.kind is not p.VAR_KEYWORD]
 
@@ -131,7 +135,9 @@ def register_model(
             list(parameters.values()), return_annotation=inspect.signature(fn).return_annotation
         )
         if weights.__module__ == WEIGHT_SETS:
-            weights.__module__ = fn.__module__  # where users find it, and so do their pickles
+            # Make the weights enum report the builder's public module, such as `zoofleet.models.resnet`, instead of the
+            # private one that created it. Pickles refer to the enum by this module name.
+            weights.__module__ = fn.__module__
         build.__doc__ = _documentation(fn, finish, parameters.values(), weights, unquantized)
         _entries[key] = _Entry(build, weights)
         return build
@@ -146,7 +152,11 @@ def _documentation(
     weights: type[WeightsEnum],
     unquantized: type[WeightsEnum] | None,
 ) -> str:
-    """The docstring of a builder's body, with what the registry and the steps after it add."""
+    """Return the docstring of the builder that wraps `fn`.
+
+    It is `fn`'s docstring, extended with the `weights` argument and with the Args and Raises of each `finish` function
+    (a function that runs on the model after it is built, for example to load the weights).
+    """
     accepted = f"a member of `{weights.__name__}`"
     if unquantized is not None:
         accepted += f" with `quantize` and of `{unquantized.__name__}` without"
@@ -175,7 +185,12 @@ def _check_catalog(name: str, function: str, weights: type[WeightsEnum]) -> None
 
 
 def _fix(kwargs: dict[str, Any], fixed: Mapping[str, Callable[[Mapping[str, Any]], Any]]) -> None:
-    """Set the options that the weights fix, and refuse what contradicts them before they are downloaded."""
+    """Set the builder arguments in `kwargs` that the chosen weights determine, such as `num_classes`, in place.
+
+    `fixed` maps each further such argument to a function that reads its value from the weights' metadata. Raise
+    InvalidArgumentError if the caller passed a different value. Remove these arguments if they are None, so that the
+    builder's defaults apply.
+    """
     weights = kwargs.get("weights")
     if weights is not None:
         published = {option: value(weights.meta) for option, value in fixed.items()}
@@ -198,13 +213,13 @@ def list_models(
     include: Iterable[str] | str | None = None,
     exclude: Iterable[str] | str | None = None,
 ) -> list[str]:
-    """Names of the registered models, sorted.
+    """Return the sorted names of the registered models.
 
     Args:
-        module: only builders of this module, such as `zoofleet.models.quantization`; `zoofleet.models` itself holds
-            the classifiers.
-        include: shell patterns, of which a name must match one.
-        exclude: shell patterns, of which a name must match none.
+        module: list only the builders in this package, such as `zoofleet.models.quantization`. `zoofleet.models`
+            selects the image classifiers.
+        include: glob patterns. A name must match at least one.
+        exclude: glob patterns. A name must not match any.
     """
     names = [n for n, e in _entries.items() if module is None or _package(e.builder) == module.__name__]
     if include is not None:
@@ -224,29 +239,29 @@ def _matches(name: str, patterns: Iterable[str] | str) -> bool:
 
 
 def get_model_builder(name: str) -> Builder[nn.Module]:
-    """The builder of that name, in upper or lower case.
+    """Return the builder with the given name, which is case-insensitive.
 
     Raises:
-        UnknownModelError: no such model; the message suggests the nearest ones.
+        UnknownModelError: no such model; the message suggests similar names.
     """
     return _entry(name).builder
 
 
 def get_model(name: str, **config: Any) -> nn.Module:
-    """Build the model of that name.
+    """Build the model with the given name.
 
     Args:
         name: a name in `list_models()`.
         config: the builder's arguments, such as `weights="DEFAULT"`.
 
     Raises:
-        UnknownModelError: no such model; the message suggests the nearest ones.
+        UnknownModelError: no such model; the message suggests similar names.
     """
     return get_model_builder(name)(**config)
 
 
 def get_model_weights(name: str | Callable[..., nn.Module]) -> type[WeightsEnum]:
-    """The weight enum of a model, given by name or as its builder.
+    """Return the weights enum of a model, given its name or its builder.
 
     Raises:
         UnknownModelError: no such model, or a function that is not a registered builder.
@@ -260,11 +275,11 @@ def get_model_weights(name: str | Callable[..., nn.Module]) -> type[WeightsEnum]
 
 
 def get_weight(name: str) -> WeightsEnum:
-    """The member with that full name, such as `"ResNet50_Weights.IMAGENET1K_V2"`.
+    """Return the weights with the given full name, such as `"ResNet50_Weights.IMAGENET1K_V2"`.
 
     Raises:
         InvalidArgumentError: the name is not written `Enum.MEMBER`.
-        UnknownWeightsError: no such enum or member; the message suggests the nearest ones.
+        UnknownWeightsError: no such enum or member; the message suggests similar names.
     """
     enum_name, dot, member = name.partition(".")
     if not dot or not member:

@@ -1,4 +1,4 @@
-"""Taking a network's intermediate results, as backbones of detectors and segmenters."""
+"""Extracts a network's intermediate outputs, for use as a detection or segmentation backbone."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ __all__ = ["IntermediateLayerGetter"]
 
 
 class IntermediateLayerGetter(nn.ModuleDict):
-    """The first children of a network, in order, giving the results of some of them by name.
+    """Runs a network's child modules in order, and returns the outputs of selected ones by name.
 
-    Children after the last one needed are dropped; the others keep their names, so that published state dicts fit.
-    Only networks that call their direct children one after the other can be cut in this way.
+    Children after the last requested one are dropped. The others keep their names, so published state dicts still load.
+    This only works for networks that call their direct children sequentially.
 
     Args:
         model: the network, whose children are shared, not copied.
-        return_layers: a child's name to the name of its result.
+        return_layers: maps the name of a child module to the key under which its output is returned.
 
     Raises:
-        InvalidArgumentError: the network has no child of such a name.
+        InvalidArgumentError: a name in `return_layers` is not a child of the network.
     """
 
     def __init__(self, model: nn.Module, return_layers: Mapping[str, str]) -> None:
@@ -36,7 +36,7 @@ class IntermediateLayerGetter(nn.ModuleDict):
         self.return_layers = dict(return_layers)
 
     def forward(self, x: Tensor) -> dict[str, Tensor]:
-        """The network's input, such as (N, 3, H, W), to the named results in the order of the layers."""
+        """Run the layers on an input such as (N, 3, H, W), and return the requested outputs in layer order."""
         results = {}
         for name, layer in self.items():
             x = layer(x)

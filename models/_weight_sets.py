@@ -1,7 +1,7 @@
-"""All weight enums, each made from the catalog when it is first imported: `from ... import ResNet50_Weights`.
+"""All weight enums. Each is created from the catalog on first import, as in `from ... import ResNet50_Weights`.
 
 Type checkers and editors read the classes and their members from `_weight_sets.pyi`, which `scripts/weights` generates
-from the catalog. Users import an enum from beside its builder, such as `zoofleet.models.resnet`.
+from the catalog. Users import an enum from its builder's module, such as `zoofleet.models.resnet`.
 """
 
 from __future__ import annotations

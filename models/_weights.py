@@ -1,7 +1,7 @@
 """Weight sets as enums, built from the catalog's data.
 
-`ResNet50_Weights.IMAGENET1K_V2` is a member of an enum class that `weights_enum` makes from the catalog's rows; its
-value says where the file is, which transforms belong to it and how well it does.
+For example, `ResNet50_Weights.IMAGENET1K_V2` is a member of an enum that `weights_enum` creates from the catalog. Its
+value holds the file's URL, the preprocessing transforms and the accuracy metrics.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ __all__ = ["Weights", "WeightsEnum", "weights_enum"]
 
 
 WEIGHT_SETS: Final = "zoofleet.models._weight_sets"
-"""The module that all weight enums can be imported from, and where an enum belongs until its builder is registered."""
+"""The name of the private module from which builders import their weight enums, such as `ResNet50_Weights`.
+
+A new enum has this name as its `__module__`. Registering its builder changes that to the builder's public module.
+"""
 
 _enums: dict[str, type[WeightsEnum]] = {}
 
@@ -32,11 +35,11 @@ class Weights:
     """One weight set: the value of a member of a `WeightsEnum`.
 
     Attributes:
-        url: where the file is published, or its path where it comes with Zoofleet's repository; the hex digits before
-            the suffix start its SHA-256.
-        transforms: makes the preset that turns images into the model's input.
+        url: the file's URL, or its path if it ships with Zoofleet's repository. The hex digits before the extension are
+            a prefix of the file's SHA-256.
+        transforms: factory of the preprocessing module that converts images to the model's input.
         meta: `categories`, `num_params`, `min_size`, `recipe`, `_metrics`, `_ops` (GFLOPs), `_file_size` (MB) and so
-            on; quantized sets name the member they were made from as `unquantized`.
+            on. For quantized weights, `unquantized` is the float member that they were derived from.
     """
 
     url: str
@@ -45,7 +48,7 @@ class Weights:
 
 
 class _WeightsMeta(EnumMeta):
-    if TYPE_CHECKING:  # every weight enum has it, which `type[WeightsEnum]` alone would not tell
+    if TYPE_CHECKING:  # tells type checkers that every weight enum has a DEFAULT member
 
         @property
         def DEFAULT(cls) -> WeightsEnum: ...
@@ -59,16 +62,16 @@ class WeightsEnum(Enum, metaclass=_WeightsMeta):
 
         @property
         def value(self) -> Weights:
-            """The weight set itself."""
+            """The `Weights` record of this member: its URL, transforms and metadata."""
 
     @property
     def url(self) -> str:
-        """Where the file is published, or its path where it comes with Zoofleet's repository."""
+        """The file's URL, or its path if it ships with Zoofleet's repository."""
         return self.value.url
 
     @property
     def transforms(self) -> Callable[..., torch.nn.Module]:
-        """Factory of the matching preset: `weights.transforms()(image)` is the model's input without batch axis."""
+        """The preprocessing factory. `weights.transforms()(image)` returns the model's input, without a batch axis."""
         return self.value.transforms
 
     @property
@@ -78,14 +81,14 @@ class WeightsEnum(Enum, metaclass=_WeightsMeta):
 
     @classmethod
     def verify(cls, weights: WeightsEnum | str | None) -> WeightsEnum | None:
-        """Turn what a builder was given into a member of this class, or None.
+        """Convert a builder's `weights` argument to a member of this enum, or None.
 
         Args:
             weights: a member, its name (`"DEFAULT"`, `"IMAGENET1K_V1"`, `"ResNet50_Weights.IMAGENET1K_V1"`) or None.
 
         Raises:
             UnknownWeightsError: this class has no member of that name.
-            InvalidArgumentError: a member of another class, or something that is not a name.
+            InvalidArgumentError: `weights` is a member of another enum, or has an unsupported type.
         """
         if weights is None or isinstance(weights, cls):
             return weights
@@ -97,7 +100,7 @@ class WeightsEnum(Enum, metaclass=_WeightsMeta):
 
     @classmethod
     def named(cls, name: str) -> WeightsEnum:
-        """The member of that name, which may be written with or without the class's.
+        """Return the member with the given name, which may be prefixed with the enum's name.
 
         Raises:
             UnknownWeightsError: this class has no such member.
@@ -122,7 +125,7 @@ class WeightsEnum(Enum, metaclass=_WeightsMeta):
         return _hub.load_state_dict(self.url, progress=progress, check_hash=check_hash)
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
-        # By name: a weight set equals only itself, so its value would not find the member again.
+        # Pickle by name: `Weights` compares by identity, so an unpickled value would not match any member.
         return getattr, (type(self), self.name)
 
     def __repr__(self) -> str:
@@ -130,12 +133,12 @@ class WeightsEnum(Enum, metaclass=_WeightsMeta):
 
 
 def weights_enum(name: str) -> type[WeightsEnum]:
-    """The enum class of that name, made from the catalog when it is first asked for.
+    """Return the weights enum with the given name, creating it from the catalog on first use.
 
-    Builders import their enums from `zoofleet.models._weight_sets`, which asks here.
+    Builders import their enums from `zoofleet.models._weight_sets`, which calls this function.
 
     Raises:
-        UnknownWeightsError: the catalog has no such enum; the message suggests the nearest ones.
+        UnknownWeightsError: the catalog has no such enum; the message suggests similar names.
     """
     if name in _enums:
         return _enums[name]
@@ -146,11 +149,12 @@ def weights_enum(name: str) -> type[WeightsEnum]:
     members = {row.member: _value(row) for row in rows}
     members["DEFAULT"] = next(members[row.member] for row in rows if row.default)
     made: type[WeightsEnum] = WeightsEnum(name, members, module=WEIGHT_SETS)  # type: ignore[call-arg,assignment]
-    return _enums.setdefault(name, made)  # the first one, where threads make the same
+    # If two threads create the same enum at once, `setdefault` gives both the one that was stored first.
+    return _enums.setdefault(name, made)
 
 
 def hint(name: str, known: Iterable[str]) -> str:
-    """What an error says of a name that there is not: the nearest ones that there are, or nothing."""
+    """Return a "did you mean" suffix with the closest known names, or an empty string if none are close."""
     near = difflib.get_close_matches(name[:80], list(known), n=3)
     return f"; did you mean {', '.join(near)}?" if near else ""
 

@@ -2,7 +2,7 @@
 
 Source: Krizhevsky, "One weird trick for parallelizing convolutional neural networks", 2014, arXiv:1404.5997.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ __all__ = ["AlexNet", "AlexNet_Weights", "alexnet"]
 
 
 class AlexNet(nn.Module):
-    """Five convolutions of total stride 32 and three linear layers over a 6x6 grid.
+    """AlexNet: five convolutions with a total stride of 32, pooling to 6x6, and three linear layers.
 
     Args:
-        num_classes: length of the output.
-        dropout: probability before each of the first two linear layers.
+        num_classes: number of output classes.
+        dropout: dropout probability before each of the first two linear layers.
     """
 
     def __init__(self, num_classes: int = 1000, dropout: float = 0.5) -> None:
@@ -55,10 +55,10 @@ class AlexNet(nn.Module):
         )
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), at least 63 pixels a side, normalised as the weights' transforms do.
+            x: float (N, 3, H, W), at least 63 pixels per side, normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).

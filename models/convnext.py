@@ -2,8 +2,8 @@
 
 Source: Liu et al., "A ConvNet for the 2020s", CVPR 2022, arXiv:2201.03545.
 
-In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or a
-map.
+In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or
+feature map.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ __all__ = [
 
 
 class LayerNorm2d(nn.LayerNorm):
-    """Normalise over the channels of (N, C, H, W).
+    """Layer normalization over the channel axis of (N, C, H, W).
 
     Args:
-        channels: C.
+        channels: the number of channels, C.
         eps: added to the variance.
     """
 
@@ -52,17 +52,17 @@ class LayerNorm2d(nn.LayerNorm):
         super().__init__(channels, eps)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, C, H, W) to the same shape."""
+        """Map (N, C, H, W) to a tensor of the same shape."""
         x = F.layer_norm(x.permute(0, 2, 3, 1), self.normalized_shape, self.weight, self.bias, self.eps)
         return x.permute(0, 3, 1, 2)  # (N, H, W, C) -> (N, C, H, W)
 
 
 class CNBlock(nn.Module):
-    """A depthwise 7x7 convolution and an MLP over the channels, with a shortcut: (N, C, H, W) to the same shape.
+    """ConvNeXt block: a depthwise 7x7 convolution and a per-pixel MLP, with a residual connection.
 
     Args:
         dim: number of channels.
-        layer_scale: initial factor of each channel's result.
+        layer_scale: initial value of the learned per-channel scale of a block's residual branch.
         stochastic_depth_prob: probability of dropping the block in training.
     """
 
@@ -81,25 +81,26 @@ class CNBlock(nn.Module):
         self.stochastic_depth = StochasticDepth(stochastic_depth_prob)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, dim, H, W) to the same shape."""
+        """Map (N, dim, H, W) to a tensor of the same shape."""
         y: Tensor = self.stochastic_depth(self.layer_scale * self.block(x))
         return x + y
 
 
 class ConvNeXt(nn.Module):
-    """Patches of 4x4, stages of blocks with strides of 2 between them, and a linear classifier over the mean.
+    """ConvNeXt: a 4x4 patch stem, stages with 2x downsampling between them, average pooling and a linear classifier.
 
     Args:
         depths: number of blocks in each stage.
         dims: channels of each stage.
-        stochastic_depth_prob: the last block's probability to be dropped in training; it grows linearly from 0.
-        layer_scale: initial factor of each channel of a block's result.
-        num_classes: length of the output.
-        norm_layer: makes a normalisation layer from its number of channels; normalises (N, C, H, W) between the stages;
-            None for layer norm over the channels.
+        stochastic_depth_prob: probability of dropping the last block in training. It increases linearly from 0 at the
+            first block.
+        layer_scale: initial value of the learned per-channel scale of a block's residual branch.
+        num_classes: number of output classes.
+        norm_layer: normalization layer factory, called with the number of channels, for the (N, C, H, W) tensors
+            outside the blocks; None for `LayerNorm2d`.
 
     Raises:
-        InvalidArgumentError: depths and dims are empty or differ in number.
+        InvalidArgumentError: `depths` and `dims` are empty or have different lengths.
     """
 
     def __init__(
@@ -139,10 +140,10 @@ class ConvNeXt(nn.Module):
                     nn.init.zeros_(module.bias)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), at least 32 pixels a side, normalised as the weights' transforms do.
+            x: float (N, 3, H, W), at least 32 pixels per side, normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
@@ -157,7 +158,7 @@ def convnext_tiny(*, stochastic_depth_prob: float = 0.1, **kwargs: Any) -> ConvN
     """Build ConvNeXt-Tiny (28.6 M parameters).
 
     Args:
-        stochastic_depth_prob: probability with which the last block's branch is dropped in training.
+        stochastic_depth_prob: probability of dropping the last block's branch in training.
         **kwargs: options of `ConvNeXt`: `num_classes`, `layer_scale` and `norm_layer`.
     """
     return ConvNeXt((3, 3, 9, 3), (96, 192, 384, 768), stochastic_depth_prob=stochastic_depth_prob, **kwargs)
@@ -168,7 +169,7 @@ def convnext_small(*, stochastic_depth_prob: float = 0.4, **kwargs: Any) -> Conv
     """Build ConvNeXt-Small (50.2 M parameters).
 
     Args:
-        stochastic_depth_prob: probability with which the last block's branch is dropped in training.
+        stochastic_depth_prob: probability of dropping the last block's branch in training.
         **kwargs: options of `ConvNeXt`: `num_classes`, `layer_scale` and `norm_layer`.
     """
     return ConvNeXt((3, 3, 27, 3), (96, 192, 384, 768), stochastic_depth_prob=stochastic_depth_prob, **kwargs)
@@ -179,7 +180,7 @@ def convnext_base(*, stochastic_depth_prob: float = 0.5, **kwargs: Any) -> ConvN
     """Build ConvNeXt-Base (88.6 M parameters).
 
     Args:
-        stochastic_depth_prob: probability with which the last block's branch is dropped in training.
+        stochastic_depth_prob: probability of dropping the last block's branch in training.
         **kwargs: options of `ConvNeXt`: `num_classes`, `layer_scale` and `norm_layer`.
     """
     return ConvNeXt((3, 3, 27, 3), (128, 256, 512, 1024), stochastic_depth_prob=stochastic_depth_prob, **kwargs)
@@ -190,7 +191,7 @@ def convnext_large(*, stochastic_depth_prob: float = 0.5, **kwargs: Any) -> Conv
     """Build ConvNeXt-Large (197.8 M parameters).
 
     Args:
-        stochastic_depth_prob: probability with which the last block's branch is dropped in training.
+        stochastic_depth_prob: probability of dropping the last block's branch in training.
         **kwargs: options of `ConvNeXt`: `num_classes`, `layer_scale` and `norm_layer`.
     """
     return ConvNeXt((3, 3, 27, 3), (192, 384, 768, 1536), stochastic_depth_prob=stochastic_depth_prob, **kwargs)

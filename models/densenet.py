@@ -1,10 +1,10 @@
 """DenseNet.
 
-Source: Huang et al., "Densely Connected Convolutional Networks", CVPR 2017, arXiv:1608.06993. Recomputing the
-concatenations in the backward pass follows Pleiss et al., arXiv:1707.06990.
+Source: Huang et al., "Densely Connected Convolutional Networks", CVPR 2017, arXiv:1608.06993. The memory-efficient
+mode, which recomputes concatenations in the backward pass, follows Pleiss et al., arXiv:1707.06990.
 
-In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or a
-map.
+In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or
+feature map.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _LEGACY_KEY: Final = re.compile(r"(denselayer\d+\.(?:norm|conv))\.([12]\.)")
 
 
 class _DenseLayer(nn.Module):
-    """A bottleneck that adds `growth_rate` channels to those of all layers before it in the block."""
+    """A bottleneck layer that computes `growth_rate` new channels from all earlier features in its block."""
 
     def __init__(
         self, in_channels: int, growth_rate: int, bn_size: int, drop_rate: float, memory_efficient: bool
@@ -63,7 +63,7 @@ class _DenseLayer(nn.Module):
         return y
 
     def forward(self, features: list[Tensor]) -> Tensor:
-        """A list of (N, C_i, H, W), of which the C_i add up to in_channels, to (N, growth_rate, H, W)."""
+        """Map a list of features (N, C_i, H, W), with `in_channels` channels in total, to (N, growth_rate, H, W)."""
         if self.memory_efficient and any(f.requires_grad for f in features):
             y: Tensor = checkpoint.checkpoint(self._bottleneck, *features, use_reentrant=False)
         else:
@@ -73,10 +73,10 @@ class _DenseLayer(nn.Module):
 
 
 class _DenseBlock(nn.ModuleDict):
-    """Dense layers: (N, in_channels, H, W) to (N, in_channels + layers * growth_rate, H, W)."""
+    """Dense block. Maps (N, in_channels, H, W) to (N, in_channels + layers * growth_rate, H, W)."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to the concatenation of the input and all layers' results."""
+        """Concatenate the input (N, in_channels, H, W) and the outputs of all layers along the channel axis."""
         features = [x]
         for layer in self.values():
             features.append(layer(features))
@@ -84,7 +84,7 @@ class _DenseBlock(nn.ModuleDict):
 
 
 class _Transition(nn.Sequential):
-    """Between blocks: halve channels and sides."""
+    """Transition between dense blocks, which halves the channels, height and width."""
 
     def __init__(self, in_channels: int, out_channels: int) -> None:
         super().__init__()
@@ -95,7 +95,7 @@ class _Transition(nn.Sequential):
 
 
 class DenseNet(nn.Module):
-    """A stem of stride 4, dense blocks with transitions of stride 2 between them, a linear classifier over the mean.
+    """DenseNet: a stride-4 stem, dense blocks with stride-2 transitions, average pooling and a linear classifier.
 
     Args:
         growth_rate: channels that each layer adds (the paper's k).
@@ -103,8 +103,8 @@ class DenseNet(nn.Module):
         num_init_features: channels of the stem.
         bn_size: width of a layer's bottleneck in multiples of `growth_rate`.
         drop_rate: dropout probability after each layer.
-        num_classes: length of the output.
-        memory_efficient: in training, recompute the bottlenecks in the backward pass: less memory, more time.
+        num_classes: number of output classes.
+        memory_efficient: use gradient checkpointing for the bottlenecks, which saves training memory but is slower.
     """
 
     def __init__(
@@ -142,10 +142,10 @@ class DenseNet(nn.Module):
         self.register_load_state_dict_pre_hook(rename_legacy_keys)  # type: ignore[no-untyped-call]
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), at least 29 pixels a side, normalised as the weights' transforms do.
+            x: float (N, 3, H, W), at least 29 pixels per side, normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
@@ -157,9 +157,9 @@ class DenseNet(nn.Module):
 
 
 def rename_legacy_keys(module: nn.Module, state_dict: dict[str, Any], *_: object) -> None:
-    """Before loading, rename in place the keys of files written when module names could hold dots.
+    """Rename legacy keys in place before loading. They date from when PyTorch allowed dots in module names.
 
-    The published files are such: they have `denselayer1.norm.1.weight` for `denselayer1.norm1.weight`.
+    The published weights use such keys: `denselayer1.norm.1.weight` instead of `denselayer1.norm1.weight`.
     """
     for key in list(state_dict):
         renamed = _LEGACY_KEY.sub(r"\1\2", key)

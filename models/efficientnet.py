@@ -3,7 +3,7 @@
 Sources: Tan and Le, "EfficientNet: Rethinking Model Scaling for Convolutional Neural Networks", ICML 2019,
 arXiv:1905.11946; Tan and Le, "EfficientNetV2: Smaller Models and Faster Training", ICML 2021, arXiv:2104.00298.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ __all__ = [
 
 
 class _ResidualBlock(nn.Module):
-    """Layers with a shortcut, where shapes allow, and stochastic depth."""
+    """A sequence of layers with an optional residual connection and stochastic depth."""
 
     def __init__(self, layers: Sequence[nn.Module], use_shortcut: bool, stochastic_depth_prob: float) -> None:
         super().__init__()
@@ -80,22 +80,23 @@ class _ResidualBlock(nn.Module):
         self.stochastic_depth = StochasticDepth(stochastic_depth_prob)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, out_channels, H/stride, W/stride)."""
+        """Map (N, in_channels, H, W) to (N, out_channels, H/stride, W/stride)."""
         y: Tensor = self.block(x)
         return x + self.stochastic_depth(y) if self.use_shortcut else y
 
 
 class MBConv(_ResidualBlock):
-    """Expand by 1x1, filter each channel, squeeze and excite, project by 1x1.
+    """Inverted residual block: 1x1 expansion, depthwise convolution, squeeze-and-excitation and 1x1 projection.
 
     Args:
         in_channels: channels of the input.
         out_channels: channels of the output.
-        expand_ratio: widening between the 1x1 convolutions; 1 leaves the first of them out.
-        kernel: side of the depthwise convolution.
+        expand_ratio: hidden channels as a multiple of `in_channels`. A ratio of 1 omits the 1x1 expansion.
+        kernel: kernel size of the depthwise convolution.
         stride: stride of the depthwise convolution.
-        stochastic_depth_prob: probability of dropping the block in training, where it has a shortcut.
-        norm_layer: makes a normalisation layer from its number of channels.
+        stochastic_depth_prob: probability of dropping the block in training. Only applies if it has a residual
+            connection.
+        norm_layer: normalization layer factory, called with the number of channels.
     """
 
     def __init__(
@@ -122,16 +123,17 @@ class MBConv(_ResidualBlock):
 
 
 class FusedMBConv(_ResidualBlock):
-    """Expand by a full convolution and project by 1x1; a single convolution where nothing expands.
+    """Fused inverted residual block: a regular convolution that expands the channels, then a 1x1 projection.
 
     Args:
         in_channels: channels of the input.
         out_channels: channels of the output.
-        expand_ratio: widening before the 1x1 convolution; 1 leaves that convolution out.
-        kernel: side of the full convolution.
-        stride: stride of the full convolution.
-        stochastic_depth_prob: probability of dropping the block in training, where it has a shortcut.
-        norm_layer: makes a normalisation layer from its number of channels.
+        expand_ratio: hidden channels as a multiple of `in_channels`. A ratio of 1 omits the 1x1 projection.
+        kernel: kernel size of the regular convolution.
+        stride: stride of the regular convolution.
+        stochastic_depth_prob: probability of dropping the block in training. Only applies if it has a residual
+            connection.
+        norm_layer: normalization layer factory, called with the number of channels.
     """
 
     def __init__(
@@ -158,12 +160,12 @@ class FusedMBConv(_ResidualBlock):
 
 @dataclasses.dataclass(frozen=True)
 class StageConfig:
-    """A run of equal blocks, of which the first may change the number of channels and stride.
+    """Configuration of a stage of repeated blocks. Only the first block can change the channels or downsample.
 
     Attributes:
         block: `MBConv` or `FusedMBConv`.
-        expand_ratio: widening within a block.
-        kernel: side of a block's larger convolution.
+        expand_ratio: a block's hidden channels as a multiple of its input channels.
+        kernel: kernel size of a block's spatial convolution.
         stride: stride of the first block.
         in_channels: channels of the input.
         out_channels: channels of the output.
@@ -179,7 +181,7 @@ class StageConfig:
     layers: int
 
     def scaled(self, width_mult: float, depth_mult: float) -> StageConfig:
-        """The stage with channels and number of blocks multiplied, channels in multiples of 8."""
+        """Return a copy with scaled width and depth. Channels are rounded to multiples of 8."""
         return dataclasses.replace(
             self,
             in_channels=make_divisible(self.in_channels * width_mult),
@@ -189,19 +191,19 @@ class StageConfig:
 
 
 class EfficientNet(nn.Module):
-    """Stages of inverted residual blocks of total stride 32 and a linear classifier over the mean.
+    """EfficientNet: inverted residual stages with a total stride of 32, average pooling and a linear classifier.
 
     Args:
-        stages: in order.
-        dropout: probability before the classifier.
-        stochastic_depth_prob: a block is dropped in training with this probability times its place in the network,
-            from 0 to 1.
-        num_classes: length of the output.
-        norm_layer: makes a normalisation layer from its number of channels; None for batch norm.
-        last_channel: channels before the classifier; None for four times those of the last stage.
+        stages: the configuration of each stage, in order.
+        dropout: dropout probability before the classifier.
+        stochastic_depth_prob: upper bound on the probability of dropping a block in training. Block i of n, counting
+            from 0, uses `stochastic_depth_prob * i / n`.
+        num_classes: number of output classes.
+        norm_layer: normalization layer factory, called with the number of channels; None for batch norm.
+        last_channel: input channels of the classifier; None for four times the last stage's channels.
 
     Raises:
-        InvalidArgumentError: no stages.
+        InvalidArgumentError: `stages` is empty.
     """
 
     def __init__(
@@ -252,10 +254,10 @@ class EfficientNet(nn.Module):
                 nn.init.zeros_(module.bias)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), normalised as the weights' transforms do.
+            x: float (N, 3, H, W), normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
@@ -265,7 +267,8 @@ class EfficientNet(nn.Module):
         return logits
 
 
-# Table 1 of the first paper.
+# The stages of EfficientNet-B0 (table 1 of the paper). The arguments are the block type, expansion ratio, kernel size,
+# stride, input channels, output channels and number of blocks.
 _B0: Final = (
     StageConfig(MBConv, 1, 3, 1, 32, 16, 1),
     StageConfig(MBConv, 6, 3, 2, 16, 24, 2),
@@ -276,7 +279,9 @@ _B0: Final = (
     StageConfig(MBConv, 6, 3, 1, 192, 320, 1),
 )
 
-# Table 4 of the second paper; the sizes M and L as the authors published them.
+# The stages of EfficientNetV2-S (table 4 of its paper), then of V2-M and V2-L (the authors' published configurations).
+# The arguments are the block type, expansion ratio, kernel size, stride, input channels, output channels and number of
+# blocks.
 _V2_S: Final = (
     StageConfig(FusedMBConv, 1, 3, 1, 24, 24, 2),
     StageConfig(FusedMBConv, 4, 3, 2, 24, 48, 4),
@@ -304,14 +309,14 @@ _V2_L: Final = (
     StageConfig(MBConv, 6, 3, 1, 384, 640, 7),
 )
 
-# What some sizes have in place of the defaults: the epsilon of the papers' code (github.com/tensorflow/tpu), and in the
-# first paper's largest sizes its momentum too, which TensorFlow counts the other way round, as 0.99.
+# Batch norm settings from the authors' code (github.com/tensorflow/tpu). EfficientNet-B5 to B7 use its epsilon and its
+# momentum (0.99 in TensorFlow's convention, so 0.01 in PyTorch's). EfficientNetV2 uses only its epsilon.
 _SLOW_NORM: Final = functools.partial(nn.BatchNorm2d, eps=1e-3, momentum=0.01)
 _V2: Final[dict[str, Any]] = {"norm_layer": functools.partial(nn.BatchNorm2d, eps=1e-3), "last_channel": 1280}
 
 
 def _scaled(width_mult: float, depth_mult: float) -> list[StageConfig]:
-    """The first paper's table 1 with more channels and blocks."""
+    """Return the stages of EfficientNet-B0, scaled in width and depth."""
     return [stage.scaled(width_mult, depth_mult) for stage in _B0]
 
 
@@ -320,7 +325,7 @@ def _efficientnet(
     kwargs: dict[str, Any],
     **defaults: Any,
 ) -> EfficientNet:
-    """Build one size; `kwargs`, the caller's arguments of `EfficientNet`, go before the `defaults` of this size."""
+    """Build one EfficientNet variant. The caller's `kwargs` override the variant's `defaults`."""
     return EfficientNet(stages, **(defaults | kwargs))
 
 

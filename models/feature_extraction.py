@@ -1,4 +1,4 @@
-"""Networks that give their intermediate results, cut out of a model's graph."""
+"""Extracts a model's intermediate outputs by tracing it with torch.fx."""
 
 from __future__ import annotations
 
@@ -16,11 +16,15 @@ __all__ = ["FeatureExtractor", "create_feature_extractor", "get_graph_node_names
 
 
 LEAF_MODULES: Final = (ShiftedWindowAttention, PartitionAttentionLayer)
-"""Modules whose computation depends on the sizes of what they get, which torch.fx cannot trace."""
+"""Modules that torch.fx cannot trace, because their control flow depends on the input's shape."""
 
 
 class _NamingTracer(fx.Tracer):
-    """Names each node by the path of the module that it stands in, and by its module or function within it."""
+    """A torch.fx tracer that records a readable name for each graph node in `names`.
+
+    A module call is named by the module's path, such as `layer1.0.conv1`. A function call is named by the path of the
+    calling module and the function's name, such as `layer1.0.add`.
+    """
 
     def __init__(self, leaf_modules: Sequence[type[nn.Module]] = (), **options: Any) -> None:
         super().__init__(**options)
@@ -30,11 +34,11 @@ class _NamingTracer(fx.Tracer):
         self._counts: dict[str, int] = {}
 
     def is_leaf_module(self, m: nn.Module, module_qualified_name: str) -> bool:
-        """Layers of torch.nn, and what the caller wants to see whole."""
+        """Return whether a module is a single node: a `torch.nn` layer or one of `leaf_modules`."""
         return isinstance(m, self.leaf_modules) or super().is_leaf_module(m, module_qualified_name)
 
     def call_module(self, m: nn.Module, forward: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Trace a module, with its path as the prefix of what it does."""
+        """Trace a module, using its path as the name prefix of the nodes that it creates."""
         outer, self._path = self._path, self.path_of_module(m)
         try:
             return super().call_module(m, forward, args, kwargs)
@@ -42,7 +46,7 @@ class _NamingTracer(fx.Tracer):
             self._path = outer
 
     def create_node(self, kind: str, target: Any, args: Any, kwargs: Any, *more: Any, **options: Any) -> fx.Node:
-        """Make a node and note its name; the second of one name ends in `_1`, and so on."""
+        """Create a node and record its name. Repeated names get the suffixes `_1`, `_2` and so on."""
         node = super().create_node(kind, target, args, kwargs, *more, **options)
         if kind == "call_module":
             name = self._path
@@ -56,12 +60,12 @@ class _NamingTracer(fx.Tracer):
 
 
 class FeatureExtractor(fx.GraphModule):
-    """A model cut down to the results that are asked for, in training and in evaluation mode.
+    """A model pruned to compute only the requested outputs, with separate graphs for training and evaluation.
 
     Args:
         root: the model; its layers are shared, not copied, and keep their names.
-        train_graph: runs in training mode.
-        eval_graph: runs in evaluation mode.
+        train_graph: the graph to run in training mode.
+        eval_graph: the graph to run in evaluation mode.
     """
 
     def __init__(self, root: nn.Module, train_graph: fx.Graph, eval_graph: fx.Graph) -> None:
@@ -73,14 +77,14 @@ class FeatureExtractor(fx.GraphModule):
         self.train(root.training)
 
     def train(self, mode: bool = True) -> FeatureExtractor:
-        """Set the mode, and with it the graph that runs."""
+        """Set training or evaluation mode, and switch to the matching graph."""
         if "_graphs" in self.__dict__:
             self.graph = self._graphs[mode]
         return super().train(mode)
 
 
 def _share(source: nn.Module, target: nn.Module, path: str) -> None:
-    """Give `target` what stands at that path of `source`."""
+    """Add the submodule, parameter or buffer at `path` in `source` to `target`, without copying it."""
     *parents, name = path.split(".")
     for parent in parents:
         source = getattr(source, parent)
@@ -100,19 +104,19 @@ def get_graph_node_names(
     suppress_diff_warning: bool = False,
     concrete_args: Mapping[str, Any] | None = None,
 ) -> tuple[list[str], list[str]]:
-    """What `create_feature_extractor` can give of a model, in the order in which it is computed.
+    """Return the node names that `create_feature_extractor` accepts for a model, in execution order.
 
-    A layer's result has its name in the state dict, and `_1` and so on where the layer is used again; a function's has
-    the function's name behind that of the module in which it is called.
+    A layer's node has the layer's name in the state dict, with the suffix `_1`, `_2` and so on if the layer is called
+    again. A function's node has the path of the calling module followed by the function's name.
 
     Args:
-        model: traceable by torch.fx: no branch or loop depends on a tensor.
-        tracer_kwargs: `leaf_modules` to be seen whole, and the options of `torch.fx.Tracer`.
-        suppress_diff_warning: do not warn where the modes differ.
-        concrete_args: values for arguments of the model that are not to be traced, by their names.
+        model: a model that torch.fx can trace: its control flow must not depend on tensors.
+        tracer_kwargs: options for `torch.fx.Tracer`, plus `leaf_modules`: module types to treat as single nodes.
+        suppress_diff_warning: do not warn if the training and evaluation graphs have different nodes.
+        concrete_args: fixed values, by name, for arguments of `forward` that should not be traced.
 
     Returns:
-        The names in training mode, and those in evaluation mode.
+        The node names in training mode, and the node names in evaluation mode.
 
     Raises:
         InvalidArgumentError: torch.fx cannot trace the model.
@@ -133,24 +137,26 @@ def create_feature_extractor(
     suppress_diff_warning: bool = False,
     concrete_args: Mapping[str, Any] | None = None,
 ) -> FeatureExtractor:
-    """A network that gives some of a model's intermediate results, and computes nothing that they do not need.
+    """Create a module that returns intermediate outputs of a model, and skips computation that they do not need.
 
     Args:
-        model: traceable by torch.fx: no branch or loop depends on a tensor. Its layers are shared, not copied.
-        return_nodes: names of results, or such names to those under which they come. The name of a module that is not
-            a layer stands for its last result.
-        train_return_nodes: the results in training mode, given together with `eval_return_nodes` in the place of
+        model: a model that torch.fx can trace: its control flow must not depend on tensors. Its layers are shared, not
+            copied.
+        return_nodes: a list of node names, or a mapping from node names to output keys. The name of a container module
+            selects its last node.
+        train_return_nodes: the nodes to return in training mode. Pass this and `eval_return_nodes` instead of
             `return_nodes`.
-        eval_return_nodes: the results in evaluation mode.
-        tracer_kwargs: `leaf_modules` to be seen whole, and the options of `torch.fx.Tracer`.
-        suppress_diff_warning: do not warn where the modes differ.
-        concrete_args: values for arguments of the model that are not to be traced, by their names.
+        eval_return_nodes: the nodes to return in evaluation mode.
+        tracer_kwargs: options for `torch.fx.Tracer`, plus `leaf_modules`: module types to treat as single nodes.
+        suppress_diff_warning: do not warn if the training and evaluation graphs have different nodes.
+        concrete_args: fixed values, by name, for arguments of `forward` that should not be traced.
 
     Returns:
-        A module that takes the model's arguments, and gives a dict in the order of the names.
+        A module that takes the model's arguments and returns a dict of the outputs, in the requested order.
 
     Raises:
-        InvalidArgumentError: a name that is not there, both ways of naming, or a model that torch.fx cannot trace.
+        InvalidArgumentError: a node does not exist, the nodes are not given as either `return_nodes` or both per-mode
+            arguments, or torch.fx cannot trace the model.
     """
     each = (train_return_nodes, eval_return_nodes) if return_nodes is None else (return_nodes, return_nodes)
     if return_nodes is not None and (train_return_nodes is not None or eval_return_nodes is not None):
@@ -173,7 +179,7 @@ def _traced(
     tracer_kwargs: Mapping[str, Any] | None,
     concrete_args: Mapping[str, Any] | None,
 ) -> dict[fx.Node, str]:
-    """The nodes of a model's graph in that mode, with their names; the output has none."""
+    """Trace a model in the given mode, and return the name of every node except the output."""
     options = dict(tracer_kwargs or {})
     options["leaf_modules"] = (*LEAF_MODULES, *options.get("leaf_modules", ()))
     tracer = _NamingTracer(**options)
@@ -192,7 +198,10 @@ def _traced(
 
 
 def _cut(names: Mapping[fx.Node, str], wanted: Mapping[str, str]) -> fx.Graph:
-    """The graph with the wanted results as its output, and without what they do not need."""
+    """Make a traced graph return the `wanted` nodes as a dict, remove the nodes that they do not need, and return it.
+
+    `names` maps each node of the graph to its name. `wanted` maps node or module names to keys of the output dict.
+    """
     graph = next(iter(names)).graph
     found = {}
     for name, given in wanted.items():

@@ -1,10 +1,10 @@
 """GoogLeNet, also known as Inception v1.
 
-Source: Szegedy et al., "Going Deeper with Convolutions", CVPR 2015, arXiv:1409.4842, with batch normalisation after
+Source: Szegedy et al., "Going Deeper with Convolutions", CVPR 2015, arXiv:1409.4842, with batch normalization after
 each convolution (arXiv:1502.03167). The published weights were trained with 3x3 convolutions where the paper has 5x5.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map. A prime marks sizes of
-the output.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map. H' and W' are the
+output height and width.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ __all__ = ["BasicConv2d", "Concat", "GoogLeNet", "GoogLeNetOutputs", "GoogLeNet_
 
 
 class GoogLeNetOutputs(NamedTuple):
-    """What `GoogLeNet` returns in training.
+    """The output of `GoogLeNet` in training mode.
 
     Attributes:
         logits: (N, num_classes).
-        aux_logits2: (N, num_classes) of the later auxiliary head.
-        aux_logits1: (N, num_classes) of the earlier one.
+        aux_logits2: (N, num_classes), from the second auxiliary head.
+        aux_logits1: (N, num_classes), from the first auxiliary head.
     """
 
     logits: Tensor
@@ -48,7 +48,7 @@ class BasicConv2d(nn.Module):
     """
 
     fused = (("conv", "bn", "relu"),)
-    """The runs of children that quantization joins to one INT8 layer, see `Quantizable.fuse_model`."""
+    """The names of the child modules that quantization fuses into one INT8 layer: convolution, batch norm and ReLU."""
 
     def __init__(self, in_channels: int, out_channels: int, kernel_size: int | tuple[int, int], **kwargs: Any) -> None:
         super().__init__()
@@ -57,21 +57,21 @@ class BasicConv2d(nn.Module):
         self.relu = nn.ReLU(inplace=True)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, out_channels, H', W')."""
+        """Apply the convolution, batch norm and ReLU to (N, in_channels, H, W)."""
         out: Tensor = self.relu(self.bn(self.conv(x)))
         return out
 
 
 class Concat(nn.Module):
-    """`torch.cat` as a module, in the place of which quantizable models have one with a scale."""
+    """`torch.cat` as a module, so that quantizable models can swap in a `FloatFunctional`, which supports INT8."""
 
     def cat(self, tensors: list[Tensor], dim: int) -> Tensor:
-        """Tensors of equal shape but for `dim` to one."""
+        """Concatenate tensors along `dim`. All other dimensions must match."""
         return torch.cat(tensors, dim)
 
 
 def from_imagenet_scale(x: Tensor) -> Tensor:
-    """(N, 3, H, W) normalised by ImageNet's mean and std, to pixels from -1 to 1 as these weights' origins had them."""
+    """Convert (N, 3, H, W) from ImageNet normalization to the [-1, 1] range that the weights were trained on."""
     red, green, blue = x.unbind(1)  # (N, H, W) each
     return torch.stack(
         [
@@ -84,17 +84,17 @@ def from_imagenet_scale(x: Tensor) -> Tensor:
 
 
 class Inception(nn.Module):
-    """Figure 2b of the paper: four branches side by side.
+    """Inception block with four parallel branches (figure 2b of the paper).
 
     Args:
         in_channels: channels of the input.
         ch1x1: channels of the 1x1 branch.
-        ch3x3red: channels that the second branch's 1x1 convolution leaves.
+        ch3x3red: output channels of the second branch's 1x1 reduction.
         ch3x3: channels of the second branch.
-        ch5x5red: channels that the third branch's 1x1 convolution leaves.
+        ch5x5red: output channels of the third branch's 1x1 reduction.
         ch5x5: channels of the third branch.
         pool_proj: channels of the pooling branch.
-        concat: makes what joins the branches.
+        concat: factory of the module that concatenates the branches.
     """
 
     def __init__(
@@ -118,19 +118,19 @@ class Inception(nn.Module):
         self.cat = concat()
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, ch1x1 + ch3x3 + ch5x5 + pool_proj, H, W)."""
+        """Map (N, in_channels, H, W) to (N, ch1x1 + ch3x3 + ch5x5 + pool_proj, H, W)."""
         out: Tensor = self.cat.cat([self.branch1(x), self.branch2(x), self.branch3(x), self.branch4(x)], 1)
         return out
 
 
 class InceptionAux(nn.Module):
-    """A classifier on an intermediate result, which feeds gradients to the early layers in training.
+    """Auxiliary classifier on an intermediate feature map, which gives the early layers extra gradients in training.
 
     Args:
-        in_channels: channels of the result.
-        num_classes: length of the output.
-        conv_block: makes a convolution as `BasicConv2d`, which is what None means.
-        dropout: probability before the last layer.
+        in_channels: channels of the feature map.
+        num_classes: number of output classes.
+        conv_block: convolution block factory with the signature of `BasicConv2d`; None for `BasicConv2d`.
+        dropout: dropout probability before the last layer.
     """
 
     def __init__(
@@ -147,24 +147,24 @@ class InceptionAux(nn.Module):
         self.dropout = nn.Dropout(dropout)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to logits (N, num_classes)."""
+        """Map (N, in_channels, H, W) to logits (N, num_classes)."""
         x = torch.flatten(self.conv(F.adaptive_avg_pool2d(x, (4, 4))), 1)  # (N, 2048)
         logits: Tensor = self.fc2(self.dropout(F.relu(self.fc1(x), inplace=True)))
         return logits
 
 
 class GoogLeNet(nn.Module):
-    """Nine inception blocks of total stride 32 and a linear classifier over the mean.
+    """GoogLeNet: nine Inception blocks with a total stride of 32, average pooling and a linear classifier.
 
     Args:
-        num_classes: length of the output.
-        aux_logits: have two auxiliary heads, whose logits are returned in training.
-        transform_input: take images normalised by ImageNet's mean and std, though trained on pixels from -1 to 1.
-        init_weights: draw weights from a normal distribution cut at two; False leaves torch's own initialisation, which
-            is much faster.
-        dropout: probability before the classifier.
-        dropout_aux: probability before an auxiliary head's last layer.
-        concat: makes what joins the branches of a block: has the method of `Concat`.
+        num_classes: number of output classes.
+        aux_logits: add two auxiliary heads, whose logits are returned in training mode.
+        transform_input: convert ImageNet-normalized input to the range [-1, 1], for weights trained on that range.
+        init_weights: initialize weights from a normal distribution truncated to [-2, 2]. False keeps PyTorch's default
+            initialization, which is much faster.
+        dropout: dropout probability before the classifier.
+        dropout_aux: dropout probability before an auxiliary head's last layer.
+        concat: factory of the module that concatenates a block's branches. It must have a `cat` method like `Concat`.
     """
 
     def __init__(
@@ -206,17 +206,17 @@ class GoogLeNet(nn.Module):
                     nn.init.trunc_normal_(module.weight, mean=0, std=0.01, a=-2, b=2)
 
     def rescale(self, x: Tensor) -> Tensor:
-        """(N, 3, H, W), as `forward` takes it, to the scale of the weights."""
+        """Convert the input (N, 3, H, W) to the range [-1, 1] if `transform_input` is set."""
         return from_imagenet_scale(x) if self.transform_input else x
 
     def forward(self, x: Tensor) -> Tensor | GoogLeNetOutputs:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), at least 15 pixels a side, normalised as the weights' transforms do.
+            x: float (N, 3, H, W), at least 15 pixels per side, normalized with the weights' transforms.
 
         Returns:
-            float (N, num_classes); in training with auxiliary heads, theirs too.
+            float (N, num_classes). In training mode with auxiliary heads, a `GoogLeNetOutputs` that adds their logits.
         """
         x = self.rescale(x)
         x = self.conv3(self.conv2(self.maxpool1(self.conv1(x))))  # (N, 192, H/4, W/4)
@@ -233,17 +233,17 @@ class GoogLeNet(nn.Module):
 
 
 def drop_heads(model: GoogLeNet, *, weights: WeightsEnum | None = None, aux_logits: bool | None = None) -> None:
-    """Take the auxiliary heads away that a published file has and the caller did not ask for."""
+    """Remove the auxiliary heads after loading published weights, unless the caller asked for them."""
     if weights is not None and not aux_logits:
         model.aux1 = model.aux2 = None
 
 
 def following(weights: WeightsEnum | None, transform_input: bool | None) -> dict[str, bool]:
-    """Options of `GoogLeNet` and `Inception3` that follow the weights.
+    """Return the constructor options of `GoogLeNet` and `Inception3` that depend on the weights.
 
     Args:
-        weights: what will be loaded; its random predecessors, which take seconds to draw, are then not drawn.
-        transform_input: None for what the weights need.
+        weights: the weights that will be loaded. If given, the custom initialization, which takes seconds, is skipped.
+        transform_input: None to enable the input transform only if `weights` is given.
     """
     published = weights is not None
     options = {"transform_input": published if transform_input is None else transform_input}
@@ -261,12 +261,13 @@ def googlenet(
     """Build GoogLeNet (13.0 M parameters, of which the auxiliary heads have 6.4 M).
 
     Args:
-        aux_logits: whether the model has auxiliary heads, which were not trained in the published weights; None for
-            those alone that have random weights.
-        transform_input: rescale images from ImageNet's mean and standard deviation to -1..1; None for doing so with
-            published weights, which need it.
+        aux_logits: whether the model has auxiliary heads. The published weights for these heads are untrained, so None
+            includes them only if `weights` is None.
+        transform_input: convert ImageNet-normalized input to the range [-1, 1]. None enables this only with published
+            weights, which require it.
         **kwargs: options of `GoogLeNet`: `num_classes`, `init_weights`, `dropout` and `dropout_aux`.
     """
-    # The published file has the heads, so they must be there to load it.
+    # The published state dict includes the auxiliary heads, so build them whenever weights are loaded. `drop_heads`
+    # removes them afterward unless the caller asked for them.
     heads = weights is not None or aux_logits is not False
     return GoogLeNet(aux_logits=heads, **(kwargs | following(weights, transform_input)))

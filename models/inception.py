@@ -2,7 +2,7 @@
 
 Source: Szegedy et al., "Rethinking the Inception Architecture for Computer Vision", CVPR 2016, arXiv:1512.00567.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = ["Inception3", "InceptionAux", "InceptionOutputs", "Inception_V3_Weigh
 
 
 class InceptionOutputs(NamedTuple):
-    """What `Inception3` returns in training.
+    """The output of `Inception3` in training mode.
 
     Attributes:
         logits: (N, num_classes).
@@ -39,7 +39,10 @@ def _mean3x3(x: Tensor) -> Tensor:
 
 
 class _InceptionA(nn.Module):
-    """Figure 5 of the paper: 5x5 filters as two of 3x3. Gives 224 + pool_features channels."""
+    """Inception block with four parallel branches: 1x1, 5x5, two stacked 3x3 convolutions, and average pooling.
+
+    It follows figure 5 of the paper, except that one branch has a real 5x5 convolution where the figure has a 3x3.
+    """
 
     def __init__(self, in_channels: int, pool_features: int, concat: Callable[[], Any]) -> None:
         super().__init__()
@@ -53,7 +56,7 @@ class _InceptionA(nn.Module):
         self.myop = concat()
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, 224 + pool_features, H, W)."""
+        """Map (N, in_channels, H, W) to (N, 224 + pool_features, H, W)."""
         out: Tensor = self.myop.cat(
             [
                 self.branch1x1(x),
@@ -67,7 +70,7 @@ class _InceptionA(nn.Module):
 
 
 class _InceptionB(nn.Module):
-    """Figure 10: halve the sides beside a pooling. Adds 480 channels."""
+    """Downsampling block with parallel convolutions and pooling (figure 10 of the paper). Adds 480 channels."""
 
     def __init__(self, in_channels: int, concat: Callable[[], Any]) -> None:
         super().__init__()
@@ -78,7 +81,7 @@ class _InceptionB(nn.Module):
         self.myop = concat()
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, 480 + in_channels, H/2, W/2)."""
+        """Map (N, in_channels, H, W) to (N, 480 + in_channels, H/2, W/2)."""
         out: Tensor = self.myop.cat(
             [
                 self.branch3x3(x),
@@ -91,7 +94,7 @@ class _InceptionB(nn.Module):
 
 
 class _InceptionC(nn.Module):
-    """Figure 6: 7x7 filters as 1x7 and 7x1. Gives 768 channels."""
+    """Inception block that factorizes 7x7 convolutions into 1x7 and 7x1 (figure 6 of the paper)."""
 
     def __init__(self, in_channels: int, channels_7x7: int, concat: Callable[[], Any]) -> None:
         super().__init__()
@@ -109,7 +112,7 @@ class _InceptionC(nn.Module):
         self.myop = concat()
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, 768, H, W)."""
+        """Map (N, in_channels, H, W) to (N, 768, H, W)."""
         double = self.branch7x7dbl_3(self.branch7x7dbl_2(self.branch7x7dbl_1(x)))  # (N, channels_7x7, H, W)
         out: Tensor = self.myop.cat(
             [
@@ -124,7 +127,7 @@ class _InceptionC(nn.Module):
 
 
 class _InceptionD(nn.Module):
-    """Halve the sides once more. Adds 512 channels."""
+    """Second downsampling block, which halves the height and width and adds 512 channels."""
 
     def __init__(self, in_channels: int, concat: Callable[[], Any]) -> None:
         super().__init__()
@@ -137,7 +140,7 @@ class _InceptionD(nn.Module):
         self.myop = concat()
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, 512 + in_channels, H/2, W/2)."""
+        """Map (N, in_channels, H, W) to (N, 512 + in_channels, H/2, W/2)."""
         out: Tensor = self.myop.cat(
             [
                 self.branch3x3_2(self.branch3x3_1(x)),
@@ -150,7 +153,7 @@ class _InceptionD(nn.Module):
 
 
 class _InceptionE(nn.Module):
-    """Figure 7: 1x3 and 3x1 filters side by side. Gives 2048 channels."""
+    """Inception block with parallel 1x3 and 3x1 convolutions (figure 7 of the paper)."""
 
     def __init__(self, in_channels: int, concat: Callable[[], Any]) -> None:
         super().__init__()
@@ -168,7 +171,7 @@ class _InceptionE(nn.Module):
         self.myop3 = concat()
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, 2048, H, W)."""
+        """Map (N, in_channels, H, W) to (N, 2048, H, W)."""
         single = self.branch3x3_1(x)  # (N, 384, H, W)
         double = self.branch3x3dbl_2(self.branch3x3dbl_1(x))  # (N, 384, H, W)
         single = self.myop1.cat([self.branch3x3_2a(single), self.branch3x3_2b(single)], 1)  # (N, 768, H, W)
@@ -178,12 +181,12 @@ class _InceptionE(nn.Module):
 
 
 class InceptionAux(nn.Module):
-    """A classifier on an intermediate result, which feeds gradients to the early layers in training.
+    """Auxiliary classifier on an intermediate feature map, which gives the early layers extra gradients in training.
 
     Args:
-        in_channels: channels of the result.
-        num_classes: length of the output.
-        conv_block: makes a convolution as `BasicConv2d`, which is what None means.
+        in_channels: channels of the feature map.
+        num_classes: number of output classes.
+        conv_block: convolution block factory with the signature of `BasicConv2d`; None for `BasicConv2d`.
     """
 
     def __init__(self, in_channels: int, num_classes: int, conv_block: Callable[..., nn.Module] | None = None) -> None:
@@ -194,7 +197,7 @@ class InceptionAux(nn.Module):
         self.fc = nn.Linear(768, num_classes)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W), at least 17 a side, to logits (N, num_classes)."""
+        """Map (N, in_channels, H, W), with H and W at least 17, to logits (N, num_classes)."""
         x = self.conv1(self.conv0(F.avg_pool2d(x, kernel_size=5, stride=3)))
         x = torch.flatten(F.adaptive_avg_pool2d(x, (1, 1)), 1)  # (N, 768)
         logits: Tensor = self.fc(x)
@@ -202,16 +205,16 @@ class InceptionAux(nn.Module):
 
 
 class Inception3(nn.Module):
-    """Inception blocks of total stride about 32, for images of 299x299, and a linear classifier over the mean.
+    """Inception v3 for 299x299 images: blocks with a total stride of about 32, pooling and a linear classifier.
 
     Args:
-        num_classes: length of the output.
-        aux_logits: have an auxiliary head, whose logits are returned in training.
-        transform_input: take images normalised by ImageNet's mean and std, though trained on pixels from -1 to 1.
-        init_weights: draw weights from a normal distribution cut at two; False leaves torch's own initialisation, which
-            is much faster.
-        dropout: probability before the classifier.
-        concat: makes what joins the branches of a block: has the method of `Concat`.
+        num_classes: number of output classes.
+        aux_logits: add an auxiliary head, whose logits are returned in training mode.
+        transform_input: convert ImageNet-normalized input to the range [-1, 1], for weights trained on that range.
+        init_weights: initialize weights from a normal distribution truncated to [-2, 2]. False keeps PyTorch's default
+            initialization, which is much faster.
+        dropout: dropout probability before the classifier.
+        concat: factory of the module that concatenates a block's branches. It must have a `cat` method like `Concat`.
     """
 
     def __init__(
@@ -257,18 +260,19 @@ class Inception3(nn.Module):
                 nn.init.trunc_normal_(module.weight, mean=0, std=0.001 if module is aux else 0.1, a=-2, b=2)
 
     def rescale(self, x: Tensor) -> Tensor:
-        """(N, 3, H, W), as `forward` takes it, to the scale of the weights."""
+        """Convert the input (N, 3, H, W) to the range [-1, 1] if `transform_input` is set."""
         return from_imagenet_scale(x) if self.transform_input else x
 
     def forward(self, x: Tensor) -> Tensor | InceptionOutputs:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), at least 75 pixels a side, normalised as the weights' transforms do. Shapes in the
+            x: float (N, 3, H, W), at least 75 pixels per side, normalized with the weights' transforms. Shapes in the
                 comments are those of 299x299 images.
 
         Returns:
-            float (N, num_classes); in training with the auxiliary head, its logits too.
+            float (N, num_classes). In training mode with the auxiliary head, an `InceptionOutputs` that adds its
+            logits.
         """
         x = self.rescale(x)
         x = self.Conv2d_2b_3x3(self.Conv2d_2a_3x3(self.Conv2d_1a_3x3(x)))  # (N, 64, 147, 147)
@@ -284,7 +288,7 @@ class Inception3(nn.Module):
 
 
 def drop_head(model: Inception3, *, weights: WeightsEnum | None = None, aux_logits: bool | None = None) -> None:
-    """Take the auxiliary head away that a published file has and the caller did not ask for."""
+    """Remove the auxiliary head after loading published weights, unless `aux_logits` is true."""
     if weights is not None and not aux_logits:
         model.AuxLogits = None
 
@@ -301,10 +305,11 @@ def inception_v3(
 
     Args:
         aux_logits: whether the model has the auxiliary head.
-        transform_input: rescale images from ImageNet's mean and standard deviation to -1..1; None for doing so with
-            published weights, which need it.
+        transform_input: convert ImageNet-normalized input to the range [-1, 1]. None enables this only with published
+            weights, which require it.
         **kwargs: options of `Inception3`: `num_classes`, `init_weights` and `dropout`.
     """
-    # The published file has the head, so it must be there to load it.
+    # The published state dict includes the auxiliary head, so build it whenever weights are loaded. `drop_head` removes
+    # it afterward if `aux_logits` is false.
     heads = weights is not None or aux_logits
     return Inception3(aux_logits=heads, **(kwargs | following(weights, transform_input)))

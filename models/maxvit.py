@@ -2,8 +2,8 @@
 
 Source: Tu et al., "MaxViT: Multi-Axis Vision Transformer", ECCV 2022, arXiv:2204.01697.
 
-In shapes, N is the number of images, C the number of channels, H and W are the height and width of an image or a map,
-and L is the number of tokens in a window.
+In shapes, N is the number of images, C the number of channels, H and W are the height and width of an image or feature
+map, and L is the number of tokens in a window.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ _BatchNorm = functools.partial(nn.BatchNorm2d, eps=1e-3, momentum=0.01)
 
 
 class MBConv(nn.Module):
-    """Expand by 1x1, filter each channel, squeeze and excite, project by 1x1; with a shortcut.
+    """Inverted residual block: 1x1 expansion, depthwise convolution, squeeze-and-excitation and 1x1 projection.
 
     Args:
         in_channels: channels of the input.
         out_channels: channels of the output.
-        expansion_ratio: channels in between as a multiple of `out_channels`.
-        squeeze_ratio: channels of the squeeze as a multiple of `out_channels`.
+        expansion_ratio: hidden channels as a multiple of `out_channels`.
+        squeeze_ratio: hidden channels of the squeeze-and-excitation layer as a multiple of `out_channels`.
         stride: 1 or 2.
-        activation_layer: between the convolutions.
-        norm_layer: makes a normalisation layer from its number of channels.
-        p_stochastic_dropout: probability with which the branch is dropped.
+        activation_layer: activation between the convolutions.
+        norm_layer: normalization layer factory, called with the number of channels.
+        p_stochastic_dropout: probability of dropping the branch in training.
     """
 
     def __init__(
@@ -77,18 +77,18 @@ class MBConv(nn.Module):
         self.stochastic_depth = StochasticDepth(p_stochastic_dropout)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, out_channels, H / stride, W / stride)."""
+        """Map (N, in_channels, H, W) to (N, out_channels, H / stride, W / stride)."""
         out: Tensor = self.proj(x) + self.stochastic_depth(self.layers(x))
         return out
 
 
 class RelativePositionalMultiHeadAttention(nn.Module):
-    """Self-attention among the tokens of a square, with a learned bias for each offset.
+    """Multi-head self-attention over a square window of tokens, with a learned relative position bias.
 
     Args:
-        feat_dim: channels.
-        head_dim: channels of a head; divides `feat_dim`.
-        side: side of the square in tokens.
+        feat_dim: number of input and output channels.
+        head_dim: channels per attention head. Must divide `feat_dim`.
+        side: height and width of the window, in tokens.
     """
 
     relative_position_index: Tensor
@@ -99,7 +99,7 @@ class RelativePositionalMultiHeadAttention(nn.Module):
             raise InvalidArgumentError(f"heads of {head_dim} channels do not divide {feat_dim} channels")
         self.head_dim = head_dim
         self.to_qkv = nn.Linear(feat_dim, feat_dim * 3)
-        # The published weights were trained with the root of all channels, not with that of a head's.
+        # The published weights were trained with a scale of 1 / sqrt(feat_dim), not the usual 1 / sqrt(head_dim).
         self.scale_factor = feat_dim**-0.5
         self.merge = nn.Linear(feat_dim, feat_dim)
         self.relative_position_bias_table = nn.Parameter(torch.empty((2 * side - 1) ** 2, feat_dim // head_dim))
@@ -107,28 +107,29 @@ class RelativePositionalMultiHeadAttention(nn.Module):
         nn.init.trunc_normal_(self.relative_position_bias_table, std=0.02)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, windows, side * side, feat_dim) to the same shape."""
+        """Map (N, windows, side * side, feat_dim) to a tensor of the same shape."""
         qkv = self.to_qkv(x).reshape(-1, x.shape[2], 3, x.shape[3] // self.head_dim, self.head_dim)
-        q, k, v = qkv.permute(2, 0, 3, 1, 4)  # each (N * windows, heads, L, head_dim)
-        bias = self.relative_position_bias_table[self.relative_position_index].permute(2, 0, 1)  # (heads, L, L)
+        q, k, v = qkv.permute(2, 0, 3, 1, 4)  # each (N * windows, heads, tokens per window, head_dim)
+        # The learned bias for each pair of tokens in a window: (heads, tokens, tokens).
+        bias = self.relative_position_bias_table[self.relative_position_index].permute(2, 0, 1)
         y = F.scaled_dot_product_attention(q, k, v, bias.to(q.dtype), scale=self.scale_factor)
-        out: Tensor = self.merge(y.transpose(1, 2).reshape(x.shape))  # (N, windows, L, feat_dim)
+        out: Tensor = self.merge(y.transpose(1, 2).reshape(x.shape))  # (N, windows, tokens per window, feat_dim)
         return out
 
 
 class PartitionAttentionLayer(nn.Module):
-    """Attention and an MLP over the tokens of a window, or of a grid that is spread over the whole map.
+    """Self-attention and an MLP, applied within local windows or within sparse grids that span the feature map.
 
     Args:
         in_channels: channels of input and output.
-        head_dim: channels of a head of the attention.
-        partition_size: side of a window or grid in tokens.
+        head_dim: channels per attention head.
+        partition_size: height and width of a window or grid, in tokens.
         over_grid: attend over a grid rather than a window.
-        mlp_ratio: channels between the MLP's layers as a multiple of `in_channels`.
-        activation_layer: between them.
-        attention_dropout: probability after the attention.
-        mlp_dropout: probability after the MLP.
-        p_stochastic_dropout: probability with which either branch is dropped.
+        mlp_ratio: hidden channels of the MLP as a multiple of `in_channels`.
+        activation_layer: activation of the MLP.
+        attention_dropout: dropout probability after the attention.
+        mlp_dropout: dropout probability after the MLP.
+        p_stochastic_dropout: probability of dropping each residual branch in training.
     """
 
     def __init__(
@@ -161,38 +162,42 @@ class PartitionAttentionLayer(nn.Module):
         self.stochastic_dropout = StochasticDepth(p_stochastic_dropout)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, C, H, W) to the same shape, with H and W multiples of `partition_size`."""
+        """Map (N, C, H, W) to a tensor of the same shape, with H and W multiples of `partition_size`."""
         x = x.permute(0, 2, 3, 1)  # (N, H, W, C)
         size, side = x.shape[1:3], self.partition_size
-        # A grid takes one token, at the same place, from each of the cells into which it divides the map.
+        # Window attention runs within each block of side x side neighboring tokens. Grid attention instead splits the
+        # map into side x side large blocks, and runs among the tokens that have the same position in their blocks.
+        # `window` is the block size in either case.
         window = [s // side for s in size] if self.over_grid else [side, side]
-        x = split_windows(x, window).reshape(x.shape[0], -1, window[0] * window[1], x.shape[-1])  # (N, windows, L, C)
+        # Split the map into blocks of size `window`: (N, blocks, tokens per block, C).
+        x = split_windows(x, window).reshape(x.shape[0], -1, window[0] * window[1], x.shape[-1])
         if self.over_grid:
-            x = x.transpose(1, 2)  # (N, grids, side * side, C)
+            # Group the tokens by their position within a block: (N, tokens per block, side * side blocks, C).
+            x = x.transpose(1, 2)
         x = x + self.stochastic_dropout(self.attn_layer(x))
         x = x + self.stochastic_dropout(self.mlp_layer(x))
         if self.over_grid:
-            x = x.transpose(1, 2)  # (N, side * side, grids, C)
+            x = x.transpose(1, 2)  # Undo the transpose: (N, blocks, tokens per block, C).
         return join_windows(x.flatten(0, 1), window, size).permute(0, 3, 1, 2)  # (N, C, H, W)
 
 
 class MaxVitLayer(nn.Module):
-    """An MBConv, attention within windows and attention over grids.
+    """MaxViT layer: an MBConv block, followed by window attention and grid attention.
 
     Args:
         in_channels: channels of the input.
         out_channels: channels of the output.
         stride: stride of the MBConv.
         expansion_ratio: channels within the MBConv as a multiple of `out_channels`.
-        squeeze_ratio: channels of its squeeze as a multiple of `out_channels`.
-        norm_layer: makes the MBConv's normalisation layers from their number of channels.
-        activation_layer: between layers.
-        head_dim: channels of a head of the attentions.
-        mlp_ratio: channels between the MLPs' layers as a multiple of `out_channels`.
-        mlp_dropout: probability after the MLPs.
-        attention_dropout: probability after the attentions.
-        p_stochastic_dropout: probability with which each branch is dropped.
-        partition_size: side of a window or grid in tokens.
+        squeeze_ratio: hidden channels of the squeeze-and-excitation layer as a multiple of `out_channels`.
+        norm_layer: normalization layer factory for the MBConv, called with the number of channels.
+        activation_layer: activation of the convolutions and MLPs.
+        head_dim: channels per attention head.
+        mlp_ratio: hidden channels of the MLPs as a multiple of `out_channels`.
+        mlp_dropout: dropout probability after the MLPs.
+        attention_dropout: dropout probability after each attention layer.
+        p_stochastic_dropout: probability of dropping each branch in training.
+        partition_size: height and width of a window or grid, in tokens.
     """
 
     def __init__(
@@ -242,16 +247,16 @@ class MaxVitLayer(nn.Module):
         )
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, out_channels, H / stride, W / stride)."""
+        """Map (N, in_channels, H, W) to (N, out_channels, H / stride, W / stride)."""
         out: Tensor = self.layers(x)
         return out
 
 
 class MaxVitBlock(nn.Module):
-    """A stage: layers of which the first halves height and width.
+    """A MaxViT stage: a sequence of layers, the first of which halves the height and width.
 
     Args:
-        layers: in order.
+        layers: the stage's layers, in order.
     """
 
     def __init__(self, layers: Sequence[nn.Module]) -> None:
@@ -259,34 +264,37 @@ class MaxVitBlock(nn.Module):
         self.layers = nn.Sequential(*layers)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, C, H, W) to (N, C', H / 2, W / 2)."""
+        """Map (N, input channels, H, W) to (N, output channels, H / 2, W / 2)."""
         out: Tensor = self.layers(x)
         return out
 
 
 class MaxVit(nn.Module):
-    """A convolutional stem, stages of convolution and attention, and a classifier of two layers over the mean.
+    """MaxViT: a convolutional stem, stages of convolution and attention, pooling and a two-layer classifier.
 
     Args:
-        input_size: height and width of the input in pixels; each stage's map must divide into windows.
+        input_size: height and width of the input in pixels. Each stage's feature map size must be a multiple of
+            `partition_size`.
         stem_channels: channels of the stem.
-        partition_size: side of a window or grid in tokens.
+        partition_size: height and width of a window or grid, in tokens.
         block_channels: channels of each stage.
         block_layers: number of layers in each stage.
-        head_dim: channels of a head of the attentions.
-        stochastic_depth_prob: that of the last layer; it grows evenly from 0 at the first.
-        norm_layer: makes the convolutions's normalisation layers from their number of channels; None for batch norm
-            with the epsilon and momentum that the published weights were trained with.
-        activation_layer: between layers.
-        squeeze_ratio: channels of an MBConv's squeeze as a multiple of its output's.
-        expansion_ratio: channels within an MBConv as a multiple of its output's.
-        mlp_ratio: channels between an MLP's layers as a multiple of its input's.
-        mlp_dropout: probability after the MLPs.
-        attention_dropout: probability after the attentions.
-        num_classes: length of the output.
+        head_dim: channels per attention head.
+        stochastic_depth_prob: probability of dropping the last layer's branches in training. It increases linearly from
+            0 at the first layer.
+        norm_layer: normalization layer factory for the convolutions, called with the number of channels; None for batch
+            norm with the epsilon and momentum that the published weights were trained with.
+        activation_layer: activation of the convolutions and MLPs.
+        squeeze_ratio: hidden channels of an MBConv's squeeze-and-excitation layer as a multiple of its output channels.
+        expansion_ratio: hidden channels of an MBConv as a multiple of its output channels.
+        mlp_ratio: hidden channels of an MLP as a multiple of its input channels.
+        mlp_dropout: dropout probability after the MLPs.
+        attention_dropout: dropout probability after each attention layer.
+        num_classes: number of output classes.
 
     Raises:
-        InvalidArgumentError: a stage's map does not divide into windows, or channels and layers differ in number.
+        InvalidArgumentError: a stage's feature map size is not a multiple of `partition_size`, or `block_channels` and
+            `block_layers` have different lengths.
     """
 
     def __init__(
@@ -361,16 +369,16 @@ class MaxVit(nn.Module):
                     nn.init.zeros_(module.bias)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, *input_size), normalised as the weights' transforms do.
+            x: float (N, 3, *input_size), normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
 
         Raises:
-            InvalidArgumentError: images of another size.
+            InvalidArgumentError: the images do not have the size `input_size`.
         """
         if x.ndim != 4 or x.shape[2:] != self.input_size:
             height, width = self.input_size
@@ -400,8 +408,8 @@ def maxvit_t(
     """Build MaxViT-T (30.9 M parameters).
 
     Args:
-        input_size: height and width of the images in pixels, multiples of 224; weights fix them.
-        stochastic_depth_prob: probability with which the last layer's branches are dropped in training.
+        input_size: height and width of the images in pixels, as multiples of 224. Must match `weights`, if given.
+        stochastic_depth_prob: probability of dropping the last layer's branches in training.
         **kwargs: options of `MaxVit`: `num_classes`, `norm_layer`, `activation_layer`, `squeeze_ratio`,
             `expansion_ratio`, `mlp_ratio`, `mlp_dropout` and `attention_dropout`.
     """

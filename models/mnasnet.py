@@ -1,9 +1,9 @@
 """MNASNet.
 
-Source: Tan et al., "MnasNet: Platform-Aware Neural Architecture Search for Mobile", CVPR 2019, arXiv:1807.11626: its
-MnasNet-B1, the one without squeeze and excitation.
+Source: Tan et al., "MnasNet: Platform-Aware Neural Architecture Search for Mobile", CVPR 2019, arXiv:1807.11626. This
+is the MnasNet-B1 variant, which has no squeeze-and-excitation.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ __all__ = [
     "mnasnet1_3",
 ]
 
-# The paper's 0.9997 is the part of the running average that stays.
+# The paper's batch norm momentum of 0.9997 is in TensorFlow's convention. PyTorch uses 1 minus that value.
 _BN_MOMENTUM: Final = 1 - 0.9997
 
-# Figure 7 of the paper: channels, kernel, stride of the first block, expansion, blocks.
+# One row per stack of inverted residual blocks (figure 7 of the paper): output channels, kernel size, stride of the
+# first block, expansion ratio and number of blocks.
 _STACKS: Final = (
     (24, 3, 2, 3, 3),
     (40, 5, 2, 3, 3),
@@ -55,7 +56,7 @@ def _conv(
 
 
 class _InvertedResidual(nn.Module):
-    """Expand by 1x1, filter each channel, project by 1x1 without activation; a shortcut where shapes allow."""
+    """1x1 expansion, depthwise convolution and linear 1x1 projection, with a residual connection if shapes match."""
 
     def __init__(self, in_channels: int, out_channels: int, kernel: int, stride: int, expansion: int) -> None:
         super().__init__()
@@ -68,7 +69,7 @@ class _InvertedResidual(nn.Module):
         )
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, out_channels, H/stride, W/stride)."""
+        """Map (N, in_channels, H, W) to (N, out_channels, H/stride, W/stride)."""
         y: Tensor = self.layers(x)
         return y + x if self.use_shortcut else y
 
@@ -81,7 +82,11 @@ def _stack(in_channels: int, out_channels: int, kernel: int, stride: int, expans
 
 
 def _stem(first: int, second: int, stack: int) -> list[nn.Module]:
-    """A separable convolution, as eight layers, and the first stack of blocks: (N, 3, H, W) to (N, stack, H/4, W/4)."""
+    """Return the eight stem layers and the first stack of inverted residual blocks, with a total stride of 4.
+
+    `first` is the output channels of the stem's first two convolutions, `second` of its third, and `stack` of the
+    blocks.
+    """
     return [
         *_conv(3, first, 3, stride=2),
         *_conv(first, first, 3, groups=first),
@@ -91,15 +96,15 @@ def _stem(first: int, second: int, stack: int) -> list[nn.Module]:
 
 
 class MNASNet(nn.Module):
-    """Inverted residual blocks of total stride 32 and a linear classifier over the mean.
+    """MNASNet: inverted residual blocks with a total stride of 32, average pooling and a linear classifier.
 
-    State dicts of version 1 come from a time when `alpha` did not scale the first two numbers of channels. Loading one
-    gives the model that stem.
+    In version 1 state dicts, `alpha` does not scale the stem's channels. Loading one replaces the model's stem with an
+    unscaled stem.
 
     Args:
-        alpha: scales all channels but those of the last convolution.
-        num_classes: length of the output.
-        dropout: probability before the classifier.
+        alpha: width multiplier for all layers except the last convolution.
+        num_classes: number of output classes.
+        dropout: dropout probability before the classifier.
 
     Raises:
         InvalidArgumentError: alpha is not above 0.
@@ -126,10 +131,10 @@ class MNASNet(nn.Module):
                 nn.init.zeros_(module.bias)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), normalised as the weights' transforms do.
+            x: float (N, 3, H, W), normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
@@ -141,7 +146,8 @@ class MNASNet(nn.Module):
     def _load_from_state_dict(
         self, state_dict: dict[str, Any], prefix: str, local_metadata: dict[str, Any], *args: Any
     ) -> None:
-        # A state dict without metadata, such as a copy made item by item, does not tell; it is taken for a current one.
+        # The format version is stored in the state dict's `_metadata` attribute, which is lost if the dict is copied
+        # key by key. In that case, assume the current version, 2.
         version = local_metadata.get("version", 2)
         if version not in (1, 2):
             raise InvalidWeightsError(f"MNASNet reads state dicts of versions 1 and 2, got {version!r}")

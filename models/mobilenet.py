@@ -1,4 +1,4 @@
-"""Both generations of MobileNets under one name."""
+"""Re-exports MobileNetV2 and MobileNetV3 from one module."""
 
 from zoofleet.models.mobilenetv2 import MobileNet_V2_Weights, MobileNetV2, mobilenet_v2
 from zoofleet.models.mobilenetv3 import (

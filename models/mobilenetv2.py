@@ -2,7 +2,7 @@
 
 Source: Sandler et al., "MobileNetV2: Inverted Residuals and Linear Bottlenecks", CVPR 2018, arXiv:1801.04381.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from zoofleet.models._weight_sets import MobileNet_V2_Weights
 
 __all__ = ["InvertedResidual", "MobileNetV2", "MobileNet_V2_Weights", "mobilenet_v2"]
 
-# Table 2 of the paper: expansion t, channels c, blocks n, stride s of the first block.
+# One row per stage (table 2 of the paper): expansion ratio, output channels, number of blocks, and stride of the first
+# block.
 _STAGES: Final = (
     (1, 16, 1, 1),
     (6, 24, 2, 2),
@@ -34,15 +35,15 @@ _STAGES: Final = (
 
 
 class InvertedResidual(nn.Module):
-    """Expand by 1x1, filter each channel by 3x3, project by 1x1 without activation; a shortcut where shapes allow.
+    """1x1 expansion, depthwise 3x3 and linear 1x1 projection, with a residual connection if the shapes match.
 
     Args:
         inp: channels of the input.
         oup: channels of the output.
         stride: stride of the 3x3 convolution, 1 or 2.
-        expand_ratio: widening between the 1x1 convolutions; 1 leaves the first of them out.
-        norm_layer: makes a normalisation layer from its number of channels; None for batch norm.
-        activation_layer: makes an activation, called with `inplace=True`.
+        expand_ratio: hidden channels as a multiple of `inp`. A ratio of 1 omits the 1x1 expansion.
+        norm_layer: normalization layer factory, called with the number of channels; None for batch norm.
+        activation_layer: activation layer factory, called with `inplace=True`.
     """
 
     def __init__(
@@ -82,27 +83,27 @@ class InvertedResidual(nn.Module):
         self.conv = nn.Sequential(*layers)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, inp, H, W) to (N, oup, H/stride, W/stride)."""
+        """Map (N, inp, H, W) to (N, oup, H/stride, W/stride)."""
         y: Tensor = self.conv(x)
         return x + y if self.use_shortcut else y
 
 
 class MobileNetV2(nn.Module):
-    """Inverted residual blocks of total stride 32 and a linear classifier over the mean.
+    """MobileNetV2: inverted residual blocks with a total stride of 32, average pooling and a linear classifier.
 
     Args:
-        num_classes: length of the output.
-        width_mult: scales all channels.
+        num_classes: number of output classes.
+        width_mult: multiplier for all channel counts.
         inverted_residual_setting: expansion, channels, number of blocks and first stride of each stage; None for the
             paper's.
-        round_nearest: channels are multiples of this.
-        block: makes a block from the arguments of `InvertedResidual`, which is what None means.
-        norm_layer: makes a normalisation layer from its number of channels; None for batch norm.
-        dropout: probability before the classifier.
-        activation_layer: makes an activation, called with `inplace=True`.
+        round_nearest: channel counts are rounded to multiples of this number.
+        block: block factory, called with the arguments of `InvertedResidual`; None for `InvertedResidual`.
+        norm_layer: normalization layer factory, called with the number of channels; None for batch norm.
+        dropout: dropout probability before the classifier.
+        activation_layer: activation layer factory, called with `inplace=True`.
 
     Raises:
-        InvalidArgumentError: no stages, or a stage of other than four numbers.
+        InvalidArgumentError: `inverted_residual_setting` is empty, or a stage does not have exactly four values.
     """
 
     def __init__(
@@ -149,10 +150,10 @@ class MobileNetV2(nn.Module):
         init_mobilenet(self)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), normalised as the weights' transforms do.
+            x: float (N, 3, H, W), normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
@@ -163,7 +164,7 @@ class MobileNetV2(nn.Module):
 
 
 def init_mobilenet(model: nn.Module) -> None:
-    """Initialise as both MobileNets do: He's normal by fan-out for convolutions, N(0, 0.01) for linear layers."""
+    """Initialize a MobileNet: Kaiming normal (fan-out) for convolutions, normal with std 0.01 for linear layers."""
     for module in model.modules():
         if isinstance(module, nn.Conv2d):
             nn.init.kaiming_normal_(module.weight, mode="fan_out")

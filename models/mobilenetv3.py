@@ -1,10 +1,10 @@
 """MobileNetV3.
 
 Source: Howard et al., "Searching for MobileNetV3", ICCV 2019, arXiv:1905.02244. The reduced tail and the dilated last
-stage are those of its sections 6.3 (detection) and 6.4 (segmentation).
+stage are described in sections 6.3 (detection) and 6.4 (segmentation).
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map. A prime marks sizes of
-the output.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map. H' and W' are the
+output height and width.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ __all__ = [
 
 
 class InvertedResidualConfig:
-    """A block of table 1 or 2 of the paper.
+    """Configuration of one block: a row of table 1 or 2 of the paper.
 
     Args:
         input_channels: channels of the input.
-        kernel: side of the depthwise convolution.
+        kernel: kernel size of the depthwise convolution.
         expanded_channels: channels between the 1x1 convolutions.
         out_channels: channels of the output.
         use_se: whether the block has squeeze and excitation.
         activation: `HS` for hard swish, `RE` for ReLU.
         stride: stride of the depthwise convolution.
-        dilation: dilation of the depthwise convolution; above 1 it stands in for the stride.
-        width_mult: scales all channels, in multiples of 8.
+        dilation: dilation of the depthwise convolution. If it is above 1, the convolution uses stride 1.
+        width_mult: multiplier for all channel counts, which are then rounded to multiples of 8.
 
     Raises:
-        InvalidArgumentError: another activation.
+        InvalidArgumentError: `activation` is not `HS` or `RE`.
     """
 
     def __init__(
@@ -76,25 +76,27 @@ class InvertedResidualConfig:
 
     @staticmethod
     def adjust_channels(channels: int, width_mult: float) -> int:
-        """So many times the channels, in multiples of 8."""
+        """Multiply `channels` by `width_mult`, and round to a multiple of 8."""
         return make_divisible(channels * width_mult)
 
 
 def gate_layer(channels: int, squeeze_channels: int) -> SqueezeExcitation:
-    """Squeeze and excitation with the hard sigmoid of the paper's section 5.3."""
+    """Return a squeeze-and-excitation layer that gates with a hard sigmoid (MobileNetV3 paper, section 5.3)."""
     return SqueezeExcitation(channels, squeeze_channels, scale_activation=nn.Hardsigmoid)
 
 
 class InvertedResidual(nn.Module):
-    """Expand by 1x1, filter each channel, squeeze and excite, project by 1x1; a shortcut where shapes allow.
+    """Inverted residual block: 1x1 expansion, depthwise convolution, squeeze-and-excitation and 1x1 projection.
+
+    The block has a residual connection if its input and output shapes match.
 
     Args:
-        cnf: channels, kernel and so on.
-        norm_layer: makes a normalisation layer from its number of channels.
-        se_layer: makes squeeze and excitation from the expanded channels and a quarter of them.
+        cnf: the block's configuration.
+        norm_layer: normalization layer factory, called with the number of channels.
+        se_layer: squeeze-and-excitation factory, called with the expanded channels and about a quarter of that number.
 
     Attributes:
-        strided: whether the block begins a new resolution, be it by stride or by the dilation in its place.
+        strided: whether the block is configured to downsample, even if dilation replaces its stride.
         out_channels: channels of the output.
     """
 
@@ -133,25 +135,25 @@ class InvertedResidual(nn.Module):
         self.block = nn.Sequential(*layers)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, out_channels, H', W')."""
+        """Apply the block to (N, input channels, H, W), and add the input if the output has the same shape."""
         y: Tensor = self.block(x)
         return y + x if self.use_shortcut else y
 
 
 class MobileNetV3(nn.Module):
-    """Inverted residual blocks of total stride 32 and a classifier of two linear layers over the mean.
+    """MobileNetV3: inverted residual blocks with a total stride of 32, average pooling and a two-layer classifier.
 
     Args:
         inverted_residual_setting: the blocks in order.
-        last_channel: channels between the classifier's layers.
-        num_classes: length of the output.
-        block: makes a block from its configuration and `norm_layer`; None for `InvertedResidual`.
-        norm_layer: makes a normalisation layer from its number of channels; None for batch norm with the paper's
-            epsilon and momentum.
-        dropout: probability before the last layer.
+        last_channel: hidden channels of the classifier.
+        num_classes: number of output classes.
+        block: block factory, called with a block's configuration and `norm_layer`; None for `InvertedResidual`.
+        norm_layer: normalization layer factory, called with the number of channels; None for batch norm with the
+            paper's epsilon and momentum.
+        dropout: dropout probability before the last layer.
 
     Raises:
-        InvalidArgumentError: no blocks.
+        InvalidArgumentError: `inverted_residual_setting` is empty.
     """
 
     def __init__(
@@ -185,15 +187,15 @@ class MobileNetV3(nn.Module):
         init_mobilenet(self)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), normalised as the weights' transforms do.
+            x: float (N, 3, H, W), normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
         """
-        x = torch.flatten(self.avgpool(self.features(x)), 1)  # (N, 6 * last)
+        x = torch.flatten(self.avgpool(self.features(x)), 1)  # (N, channels of the last convolution)
         logits: Tensor = self.classifier(x)
         return logits
 
@@ -201,11 +203,11 @@ class MobileNetV3(nn.Module):
 def large_config(
     *, width_mult: float = 1.0, dilated: bool = False, reduced_tail: bool = False
 ) -> tuple[list[InvertedResidualConfig], int]:
-    """Table 1 of the paper: the blocks and the classifier's width.
+    """Return the block configurations and classifier width of MobileNetV3-Large (table 1 of the paper).
 
     Args:
-        width_mult: scales all channels.
-        dilated: dilate the last stage rather than stride, for segmentation.
+        width_mult: multiplier for all channel counts.
+        dilated: use dilation instead of stride in the last stage, for segmentation.
         reduced_tail: halve the channels of the last stage, for detection.
     """
     tail = 2 if reduced_tail else 1
@@ -234,11 +236,11 @@ def large_config(
 def small_config(
     *, width_mult: float = 1.0, dilated: bool = False, reduced_tail: bool = False
 ) -> tuple[list[InvertedResidualConfig], int]:
-    """Table 2 of the paper: the blocks and the classifier's width.
+    """Return the block configurations and classifier width of MobileNetV3-Small (table 2 of the paper).
 
     Args:
-        width_mult: scales all channels.
-        dilated: dilate the last stage rather than stride, for segmentation.
+        width_mult: multiplier for all channel counts.
+        dilated: use dilation instead of stride in the last stage, for segmentation.
         reduced_tail: halve the channels of the last stage, for detection.
     """
     tail = 2 if reduced_tail else 1
@@ -271,9 +273,9 @@ def mobilenet_v3_large(
     """Build MobileNetV3-Large (5.5 M parameters).
 
     Args:
-        width_mult: scales all channels; published weights fit 1.
-        dilated: dilate the last stage rather than stride; takes the same weights.
-        reduced_tail: halve the channels of the last stage; no published weights fit.
+        width_mult: multiplier for all channel counts. The published weights require 1.
+        dilated: use dilation instead of stride in the last stage. Compatible with the published weights.
+        reduced_tail: halve the channels of the last stage. Not compatible with the published weights.
         **kwargs: options of `MobileNetV3`: `num_classes`, `block`, `norm_layer` and `dropout`.
     """
     configs, last_channel = large_config(width_mult=width_mult, dilated=dilated, reduced_tail=reduced_tail)
@@ -291,9 +293,9 @@ def mobilenet_v3_small(
     """Build MobileNetV3-Small (2.5 M parameters).
 
     Args:
-        width_mult: scales all channels; published weights fit 1.
-        dilated: dilate the last stage rather than stride; takes the same weights.
-        reduced_tail: halve the channels of the last stage; no published weights fit.
+        width_mult: multiplier for all channel counts. The published weights require 1.
+        dilated: use dilation instead of stride in the last stage. Compatible with the published weights.
+        reduced_tail: halve the channels of the last stage. Not compatible with the published weights.
         **kwargs: options of `MobileNetV3`: `num_classes`, `block`, `norm_layer` and `dropout`.
     """
     configs, last_channel = small_config(width_mult=width_mult, dilated=dilated, reduced_tail=reduced_tail)

@@ -1,10 +1,10 @@
 """RegNet X and Y.
 
-Source: Radosavovic et al., "Designing Network Design Spaces", CVPR 2020, arXiv:2003.13678. The names tell the number of
-floating-point operations; Y has squeeze and excitation, X has not.
+Source: Radosavovic et al., "Designing Network Design Spaces", CVPR 2020, arXiv:2003.13678. Each model's name gives its
+number of floating-point operations. RegNetY has squeeze-and-excitation layers, and RegNetX does not.
 
-In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or a
-map.
+In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or
+feature map.
 """
 
 from __future__ import annotations
@@ -75,7 +75,10 @@ __all__ = [
 
 
 class _Block(nn.Module):
-    """The paper's X and Y blocks: 1x1, grouped 3x3, squeeze and excitation (Y), 1x1, and a shortcut."""
+    """RegNet's residual block: a 1x1, a grouped 3x3 and a 1x1 convolution, plus a shortcut.
+
+    If `se_ratio` is given, as in RegNetY, squeeze-and-excitation follows the 3x3 convolution.
+    """
 
     def __init__(
         self,
@@ -97,34 +100,36 @@ class _Block(nn.Module):
             b=conv(out_channels, out_channels, stride=stride, groups=out_channels // group_width),
         )
         if se_ratio is not None:
-            # Relative to the block's input, not to what is squeezed.
+            # `se_ratio` is relative to the block's input channels, not to the squeeze-and-excitation layer's input.
             layers["se"] = SqueezeExcitation(out_channels, round(se_ratio * in_channels), activation)
         layers["c"] = conv(out_channels, out_channels, kernel_size=1, activation_layer=None)
         self.f = nn.Sequential(layers)
         self.activation = activation(inplace=True)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, out_channels, H/stride, W/stride)."""
+        """Map (N, in_channels, H, W) to (N, out_channels, H/stride, W/stride)."""
         shortcut = x if self.proj is None else self.proj(x)
         y: Tensor = self.activation(shortcut + self.f(x))
         return y
 
 
 class RegNet(nn.Module):
-    """A stem of stride 2, four stages of stride 2 each, and a linear classifier over the mean.
+    """RegNet: a stride-2 stem, four stride-2 stages, average pooling and a linear classifier.
 
     Args:
         depths: number of blocks in each stage.
         widths: channels of each stage.
         group_width: channels in each group of the 3x3 convolutions; a narrower stage has one group.
-        se_ratio: channels between squeeze and excitation, relative to the block's input; None for none.
-        num_classes: length of the output.
+        se_ratio: hidden channels of the squeeze-and-excitation layers as a fraction of the block's input channels; None
+            to omit these layers.
+        num_classes: number of output classes.
         stem_width: channels of the stem.
-        norm_layer: makes a normalisation layer from its number of channels; None for batch norm.
-        activation: makes an activation, called with `inplace=True`; None for ReLU.
+        norm_layer: normalization layer factory, called with the number of channels; None for batch norm.
+        activation: activation layer factory, called with `inplace=True`; None for ReLU.
 
     Raises:
-        InvalidArgumentError: depths and widths differ in number, or a width is no multiple of the group's.
+        InvalidArgumentError: `depths` and `widths` have different lengths, or a width is not a multiple of its group
+            width.
     """
 
     def __init__(
@@ -165,7 +170,7 @@ class RegNet(nn.Module):
     def _init_weights(self) -> None:
         for module in self.modules():
             if isinstance(module, nn.Conv2d):
-                # Like the paper's code, this counts the outputs as if there were no groups.
+                # Like the paper's code, compute the fan-out without dividing by the number of groups.
                 fan_out = module.kernel_size[0] * module.kernel_size[1] * module.out_channels
                 nn.init.normal_(module.weight, 0, math.sqrt(2 / fan_out))
             elif isinstance(module, nn.Linear):
@@ -173,10 +178,10 @@ class RegNet(nn.Module):
                 nn.init.zeros_(module.bias)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), normalised as the weights' transforms do.
+            x: float (N, 3, H, W), normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).

@@ -1,11 +1,11 @@
-"""ResNet and its relatives with wider or grouped bottlenecks.
+"""ResNet, ResNeXt and Wide ResNet.
 
-Sources: He et al., "Deep Residual Learning for Image Recognition", CVPR 2016, arXiv:1512.03385; the stride of a
-bottleneck sits in its 3x3 convolution as in Goyal et al., arXiv:1706.02677. Grouped and wide bottlenecks follow
+Sources: He et al., "Deep Residual Learning for Image Recognition", CVPR 2016, arXiv:1512.03385; a bottleneck applies
+its stride in the 3x3 convolution, as in Goyal et al., arXiv:1706.02677. Grouped and wide bottlenecks follow
 arXiv:1611.05431 and arXiv:1605.07146.
 
-In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or a
-map.
+In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or
+feature map.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ __all__ = [
 
 
 def conv3x3(in_planes: int, out_planes: int, stride: int = 1, groups: int = 1, dilation: int = 1) -> nn.Conv2d:
-    """A 3x3 convolution without bias that keeps the size but for its stride."""
+    """Return a 3x3 convolution without bias, padded so that stride 1 preserves the input size."""
     return nn.Conv2d(
         in_planes,
         out_planes,
@@ -87,14 +87,14 @@ class BasicBlock(nn.Module):
         inplanes: channels of the input.
         planes: channels of the output.
         stride: stride of the first convolution.
-        downsample: the shortcut, where input and output differ in shape.
+        downsample: module applied to the shortcut if the input and output shapes differ.
         groups: must be 1; only `Bottleneck` has groups.
         base_width: must be 64; only `Bottleneck` can be wider.
         dilation: must be 1; only `Bottleneck` can be dilated.
-        norm_layer: makes a normalisation layer from its number of channels; None for batch norm.
+        norm_layer: normalization layer factory, called with the number of channels; None for batch norm.
 
     Raises:
-        InvalidArgumentError: groups, base_width or dilation other than that.
+        InvalidArgumentError: `groups`, `base_width` or `dilation` has an unsupported value.
     """
 
     expansion: ClassVar[int] = 1
@@ -124,7 +124,7 @@ class BasicBlock(nn.Module):
         self.downsample = downsample
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, inplanes, H, W) to (N, planes, H/stride, W/stride)."""
+        """Map (N, inplanes, H, W) to (N, planes, H/stride, W/stride)."""
         shortcut = x if self.downsample is None else self.downsample(x)
         y = self.relu(self.bn1(self.conv1(x)))
         out: Tensor = self.relu(self.bn2(self.conv2(y)) + shortcut)
@@ -138,11 +138,11 @@ class Bottleneck(nn.Module):
         inplanes: channels of the input.
         planes: a quarter of the output's channels; the 3x3 convolution has `planes * base_width / 64 * groups`.
         stride: stride of the 3x3 convolution.
-        downsample: the shortcut, where input and output differ in shape.
+        downsample: module applied to the shortcut if the input and output shapes differ.
         groups: number of groups of the 3x3 convolution.
         base_width: channels of each group in the first stage.
         dilation: dilation of the 3x3 convolution.
-        norm_layer: makes a normalisation layer from its number of channels; None for batch norm.
+        norm_layer: normalization layer factory, called with the number of channels; None for batch norm.
     """
 
     expansion: ClassVar[int] = 4
@@ -171,7 +171,7 @@ class Bottleneck(nn.Module):
         self.downsample = downsample
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, inplanes, H, W) to (N, 4 * planes, H/stride, W/stride)."""
+        """Map (N, inplanes, H, W) to (N, 4 * planes, H/stride, W/stride)."""
         shortcut = x if self.downsample is None else self.downsample(x)
         y = self.relu(self.bn1(self.conv1(x)))
         y = self.relu(self.bn2(self.conv2(y)))
@@ -183,21 +183,23 @@ Block = type[BasicBlock] | type[Bottleneck]
 
 
 class ResNet(nn.Module):
-    """A stem of stride 4, four stages of residual blocks, and a linear classifier over the mean.
+    """ResNet: a stride-4 stem, four stages of residual blocks, average pooling and a linear classifier.
 
     Args:
         block: `BasicBlock` or `Bottleneck`.
         layers: number of blocks in each of the four stages.
-        num_classes: length of the output.
-        zero_init_residual: start each block as the identity, with zero as the scale of its last normalisation.
+        num_classes: number of output classes.
+        zero_init_residual: initialize the scale of each block's last normalization to zero, so that the residual branch
+            starts at zero.
         groups: number of groups of each bottleneck's 3x3 convolution.
         width_per_group: channels of each of these groups in the first stage.
-        replace_stride_with_dilation: for stages 2, 3 and 4, whether to dilate the convolutions rather than stride; None
-            for none of them.
-        norm_layer: makes a normalisation layer from its number of channels; None for batch norm.
+        replace_stride_with_dilation: for each of stages 2, 3 and 4, whether to use dilation instead of stride; None to
+            use stride in all of them.
+        norm_layer: normalization layer factory, called with the number of channels; None for batch norm.
 
     Raises:
-        InvalidArgumentError: not four stages, or not three choices between stride and dilation.
+        InvalidArgumentError: `layers` does not have four elements, or `replace_stride_with_dilation` does not have
+            three.
     """
 
     def __init__(
@@ -232,7 +234,7 @@ class ResNet(nn.Module):
         for number, (blocks, dilate) in enumerate(zip(layers, (False, *dilated), strict=True), start=1):
             planes = 32 << number
             stride = 1 if number == 1 or dilate else 2
-            # The first block of a dilated stage still sees the resolution and dilation of the stage before.
+            # The first block of a dilated stage still uses the previous stage's dilation.
             first, dilation = dilation, dilation * 2 if dilate else dilation
             out = planes * block.expansion
             downsample = None
@@ -262,17 +264,17 @@ class ResNet(nn.Module):
                         nn.init.zeros_(last.weight)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), normalised as the weights' transforms do.
+            x: float (N, 3, H, W), normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
         """
         x = self.maxpool(self.relu(self.bn1(self.conv1(x))))  # (N, 64, H/4, W/4)
-        x = self.layer2(self.layer1(x))  # (N, 128 * expansion, H/8, W/8)
-        x = self.layer4(self.layer3(x))  # (N, 512 * expansion, H/32, W/32)
+        x = self.layer2(self.layer1(x))  # (N, 128 * block.expansion, H/8, W/8)
+        x = self.layer4(self.layer3(x))  # (N, 512 * block.expansion, H/32, W/32)
         x = torch.flatten(self.avgpool(x), 1)  # (N, C)
         logits: Tensor = self.fc(x)
         return logits

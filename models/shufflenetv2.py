@@ -3,8 +3,8 @@
 Source: Ma et al., "ShuffleNet V2: Practical Guidelines for Efficient CNN Architecture Design", ECCV 2018,
 arXiv:1807.11164.
 
-In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or a
-map.
+In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or
+feature map.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ __all__ = [
 
 
 def channel_shuffle(x: Tensor, groups: int) -> Tensor:
-    """Interleave the channels of groups, each a run of channels: (N, C, H, W) to the same shape."""
+    """Split the channels of (N, C, H, W) into `groups` contiguous groups, and interleave them."""
     n, c, h, w = x.shape
     x = x.view(n, groups, c // groups, h, w).transpose(1, 2)  # (N, C/groups, groups, H, W)
     return x.reshape(n, c, h, w)
 
 
 class InvertedResidual(nn.Module):
-    """Figures 3c and 3d of the paper: (N, inp, H, W) to (N, oup, H/stride, W/stride).
+    """ShuffleNet V2 unit (figures 3c and 3d of the paper). Maps (N, inp, H, W) to (N, oup, H/stride, W/stride).
 
-    With stride 1 the first half of the channels passes unchanged; otherwise it has a branch of its own.
+    With stride 1, half of the channels pass through unchanged. Otherwise, both branches process the whole input.
 
     Args:
         inp: channels of the input.
@@ -58,7 +58,7 @@ class InvertedResidual(nn.Module):
         stride: 1, 2 or 3.
 
     Raises:
-        InvalidArgumentError: another stride, or stride 1 with different numbers of channels.
+        InvalidArgumentError: `stride` is not 1, 2 or 3, `oup` is odd, or `stride` is 1 and `inp` differs from `oup`.
     """
 
     def __init__(self, inp: int, oup: int, stride: int) -> None:
@@ -91,22 +91,23 @@ class InvertedResidual(nn.Module):
         )
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, inp, H, W) to (N, oup, H/stride, W/stride)."""
+        """Map (N, inp, H, W) to (N, oup, H/stride, W/stride)."""
         first, second = x.chunk(2, dim=1) if self.stride == 1 else (x, x)
         return channel_shuffle(torch.cat((self.branch1(first), self.branch2(second)), dim=1), 2)
 
 
 class ShuffleNetV2(nn.Module):
-    """A stem of stride 4, three stages of stride 2 and a linear classifier over the mean.
+    """ShuffleNet V2: a stride-4 stem, three stride-2 stages, average pooling and a linear classifier.
 
     Args:
         stages_repeats: number of blocks in each of the three stages.
         stages_out_channels: channels of the stem, the three stages and the last convolution.
-        num_classes: length of the output.
-        inverted_residual: makes a block from the arguments of `InvertedResidual`.
+        num_classes: number of output classes.
+        inverted_residual: block factory, called with the arguments of `InvertedResidual`.
 
     Raises:
-        InvalidArgumentError: not three and five numbers.
+        InvalidArgumentError: `stages_repeats` does not have three elements, or `stages_out_channels` does not have
+            five.
     """
 
     def __init__(
@@ -136,17 +137,17 @@ class ShuffleNetV2(nn.Module):
         self.fc = nn.Linear(last, num_classes)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), normalised as the weights' transforms do.
+            x: float (N, 3, H, W), normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
         """
         x = self.maxpool(self.conv1(x))  # (N, C, H/4, W/4)
-        x = self.conv5(self.stage4(self.stage3(self.stage2(x))))  # (N, last, H/32, W/32)
-        logits: Tensor = self.fc(x.mean((2, 3)))  # (N, last) -> (N, num_classes)
+        x = self.conv5(self.stage4(self.stage3(self.stage2(x))))  # The final feature map: (N, channels, H/32, W/32).
+        logits: Tensor = self.fc(x.mean((2, 3)))  # Global average pooling, then the classifier.
         return logits
 
 

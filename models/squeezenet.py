@@ -3,7 +3,7 @@
 Source: Iandola et al., "SqueezeNet: AlexNet-level accuracy with 50x fewer parameters and <0.5MB model size", 2016,
 arXiv:1602.07360. Version 1.1, by the same authors, pools earlier and takes 2.4 times less computation.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ __all__ = [
 
 
 class Fire(nn.Module):
-    """Squeeze by 1x1, expand by 1x1 and 3x3 side by side: (N, inplanes, H, W) to the sum of both planes.
+    """Fire module: a 1x1 squeeze convolution, then parallel 1x1 and 3x3 convolutions with concatenated outputs.
 
     Args:
         inplanes: channels of the input.
-        squeeze_planes: channels between.
+        squeeze_planes: output channels of the squeeze convolution.
         expand1x1_planes: channels of the expanding 1x1 convolution.
         expand3x3_planes: channels of the expanding 3x3 convolution.
     """
@@ -47,7 +47,7 @@ class Fire(nn.Module):
         self.expand3x3_activation = nn.ReLU(inplace=True)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, inplanes, H, W) to (N, expand1x1_planes + expand3x3_planes, H, W)."""
+        """Map (N, inplanes, H, W) to (N, expand1x1_planes + expand3x3_planes, H, W)."""
         x = self.squeeze_activation(self.squeeze(x))
         return torch.cat(
             [self.expand1x1_activation(self.expand1x1(x)), self.expand3x3_activation(self.expand3x3(x))], 1
@@ -59,7 +59,7 @@ def _pool() -> nn.MaxPool2d:
 
 
 def _features(version: str) -> nn.Sequential:
-    """Return the layers before the classifier: table 1 of the paper, and the cheaper ones of release 1.1."""
+    """Return the layers before the classifier, for version 1.0 (table 1 of the paper) or the cheaper version 1.1."""
     if version == "1_0":
         return nn.Sequential(
             nn.Conv2d(3, 96, kernel_size=7, stride=2),
@@ -96,15 +96,15 @@ def _features(version: str) -> nn.Sequential:
 
 
 class SqueezeNet(nn.Module):
-    """Fire modules of total stride 16 and a convolution that gives each class a map, whose mean is its logit.
+    """SqueezeNet: Fire modules with a total stride of 16, then a 1x1 convolution whose outputs are pooled to logits.
 
     Args:
         version: `1_0` or `1_1`.
-        num_classes: length of the output.
-        dropout: probability before the last convolution.
+        num_classes: number of output classes.
+        dropout: dropout probability before the last convolution.
 
     Raises:
-        InvalidArgumentError: another version.
+        InvalidArgumentError: `version` is not `1_0` or `1_1`.
     """
 
     def __init__(self, version: str = "1_0", num_classes: int = 1000, dropout: float = 0.5) -> None:
@@ -122,11 +122,11 @@ class SqueezeNet(nn.Module):
                     nn.init.zeros_(module.bias)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), at least 21 (version 1_0) or 17 (1_1) pixels a side, normalised as the weights'
-                transforms do.
+            x: float (N, 3, H, W), at least 21 (version 1_0) or 17 (1_1) pixels per side, normalized with the weights'
+                transforms.
 
         Returns:
             float (N, num_classes), never negative.

@@ -1,9 +1,9 @@
-"""VGG, with and without batch normalisation.
+"""VGG, with and without batch normalization.
 
 Source: Simonyan and Zisserman, "Very Deep Convolutional Networks for Large-Scale Image Recognition", ICLR 2015,
 arXiv:1409.1556.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ __all__ = [
     "vgg19_bn",
 ]
 
-# Table 1 of the paper: number of 3x3 convolutions before each pooling, and their channels.
+# Table 1 of the paper: the number of 3x3 convolutions in each stage, and each stage's channels.
 _VGG11: Final = (1, 1, 2, 2, 2)
 _VGG13: Final = (2, 2, 2, 2, 2)
 _VGG16: Final = (2, 2, 3, 3, 3)
@@ -56,7 +56,7 @@ _CHANNELS: Final = (64, 128, 256, 512, 512)
 
 
 def _features(depths: Sequence[int], batch_norm: bool) -> nn.Sequential:
-    """The convolutions and poolings: (N, 3, H, W) to (N, 512, H/32, W/32)."""
+    """Return the convolution and pooling layers, which map (N, 3, H, W) to (N, 512, H/32, W/32)."""
     layers: list[nn.Module] = []
     channels = 3
     for depth, out in zip(depths, _CHANNELS, strict=True):
@@ -71,13 +71,14 @@ def _features(depths: Sequence[int], batch_norm: bool) -> nn.Sequential:
 
 
 class VGG(nn.Module):
-    """Convolutions of total stride 32 and three linear layers over a 7x7 grid.
+    """VGG: convolutions with a total stride of 32, pooling to 7x7, and three linear layers.
 
     Args:
-        features: (N, 3, H, W) to (N, 512, H/32, W/32).
-        num_classes: length of the output.
-        init_weights: initialise as below; False leaves torch's own initialisation, which is faster.
-        dropout: probability after each of the first two linear layers.
+        features: a module that maps (N, 3, H, W) to (N, 512, H/32, W/32).
+        num_classes: number of output classes.
+        init_weights: use Kaiming normal initialization for convolutions, and normal with std 0.01 for linear layers.
+            False keeps PyTorch's default initialization, which is faster.
+        dropout: dropout probability after each of the first two linear layers.
     """
 
     def __init__(
@@ -110,10 +111,10 @@ class VGG(nn.Module):
                 nn.init.zeros_(module.bias)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W), at least 32 pixels a side, normalised as the weights' transforms do.
+            x: float (N, 3, H, W), at least 32 pixels per side, normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
@@ -124,7 +125,7 @@ class VGG(nn.Module):
 
 
 def _vgg(depths: Sequence[int], *, batch_norm: bool, weights: WeightsEnum | None, **kwargs: Any) -> VGG:
-    if weights is not None:  # they replace whatever random values there are, and drawing those takes a second
+    if weights is not None:  # skip the custom initialization, which takes a second, if weights will be loaded
         kwargs["init_weights"] = False
     return VGG(_features(depths, batch_norm), **kwargs)
 

@@ -1,7 +1,7 @@
 """Vision Transformer.
 
 Source: Dosovitskiy et al., "An Image is Worth 16x16 Words: Transformers for Image Recognition at Scale", ICLR 2021,
-arXiv:2010.11929. The convolutional stem that can take the place of the patches follows Xiao et al., arXiv:2106.14881.
+arXiv:2010.11929. The optional convolutional stem follows Xiao et al., arXiv:2106.14881.
 
 In shapes, N is the number of images, and L the number of tokens: one for the class, and one for each patch.
 """
@@ -52,15 +52,15 @@ _LayerNorm = functools.partial(nn.LayerNorm, eps=1e-6)
 
 
 class EncoderBlock(nn.Module):
-    """Self-attention and an MLP, each normalised before and with a shortcut: (N, L, hidden_dim) to the same shape.
+    """Pre-norm transformer block with self-attention and an MLP. Input and output are (N, L, hidden_dim).
 
     Args:
         num_heads: number of attention heads.
-        hidden_dim: length of a token.
-        mlp_dim: channels between the MLP's layers.
-        dropout: probability after the attention and after each layer of the MLP.
-        attention_dropout: probability on the attention's weights.
-        norm_layer: makes a normalisation layer from its number of channels.
+        hidden_dim: embedding dimension of a token.
+        mlp_dim: hidden channels of the MLP.
+        dropout: dropout probability after the attention and after each layer of the MLP.
+        attention_dropout: dropout probability of the attention weights.
+        norm_layer: normalization layer factory, called with the number of channels.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class EncoderBlock(nn.Module):
         self.mlp.init_xavier()
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, L, hidden_dim) to the same shape."""
+        """Apply self-attention and the MLP to (N, tokens, hidden_dim), keeping the shape."""
         y = self.ln_1(x)
         x = x + self.dropout(self.self_attention(y, y, y, need_weights=False)[0])
         out: Tensor = x + self.mlp(self.ln_2(x))
@@ -89,17 +89,17 @@ class EncoderBlock(nn.Module):
 
 
 class Encoder(nn.Module):
-    """Learned positions and a stack of blocks.
+    """Transformer encoder: a learned position embedding followed by a stack of blocks.
 
     Args:
         seq_length: number of tokens L.
         num_layers: number of blocks.
         num_heads: number of attention heads of each block.
-        hidden_dim: length of a token.
-        mlp_dim: channels between the layers of each block's MLP.
-        dropout: probability after the positions are added, and in the blocks.
-        attention_dropout: probability on the attention's weights.
-        norm_layer: makes a normalisation layer from its number of channels.
+        hidden_dim: embedding dimension of a token.
+        mlp_dim: hidden channels of each block's MLP.
+        dropout: dropout probability after adding the position embedding, and in the blocks.
+        attention_dropout: dropout probability of the attention weights.
+        norm_layer: normalization layer factory, called with the number of channels.
     """
 
     def __init__(
@@ -128,21 +128,21 @@ class Encoder(nn.Module):
         self.ln = norm_layer(hidden_dim)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, seq_length, hidden_dim) to the same shape."""
+        """Map (N, seq_length, hidden_dim) to a tensor of the same shape."""
         out: Tensor = self.ln(self.layers(self.dropout(x + self.pos_embedding)))
         return out
 
 
 @dataclass(frozen=True)
 class ConvStemConfig:
-    """One convolution of a stem in place of the patches.
+    """Configuration of one layer of a convolutional stem, which replaces the patch embedding.
 
     Attributes:
         out_channels: channels of the output.
-        kernel_size: side of the kernel.
-        stride: stride of the convolution; those of all convolutions multiply to the patch size.
-        norm_layer: makes a normalisation layer from its number of channels.
-        activation_layer: after the normalisation.
+        kernel_size: height and width of the kernel.
+        stride: stride of the convolution. The product of all strides in the stem must equal the patch size.
+        norm_layer: normalization layer factory, called with the number of channels.
+        activation_layer: activation after the normalization.
     """
 
     out_channels: int
@@ -152,7 +152,8 @@ class ConvStemConfig:
     activation_layer: Layer = nn.ReLU
 
 
-fx.wrap("_check_images")  # a branch that torch.fx would not trace
+# Make torch.fx record `_check_images` as one call, because it cannot trace an `if` on the input's shape.
+fx.wrap("_check_images")
 
 
 def _check_images(x: Tensor, side: int) -> None:
@@ -161,21 +162,21 @@ def _check_images(x: Tensor, side: int) -> None:
 
 
 class VisionTransformer(nn.Module):
-    """Patches and a class token through an encoder, and a linear classifier over what the class token became.
+    """Vision Transformer: encodes the patches and a class token, and classifies the class token's output.
 
     Args:
         image_size: side of the square input in pixels.
         patch_size: side of a patch in pixels; divides `image_size`.
         num_layers: number of the encoder's blocks.
         num_heads: number of attention heads of each block.
-        hidden_dim: length of a token.
-        mlp_dim: channels between the layers of each block's MLP.
-        dropout: probability in the encoder.
-        attention_dropout: probability on the attention's weights.
-        num_classes: length of the output.
+        hidden_dim: embedding dimension of a token.
+        mlp_dim: hidden channels of each block's MLP.
+        dropout: dropout probability in the encoder.
+        attention_dropout: dropout probability of the attention weights.
+        num_classes: number of output classes.
         representation_size: channels of a hidden layer with tanh before the classifier; None for no such layer.
-        norm_layer: makes a normalisation layer from its number of channels.
-        conv_stem_configs: convolutions before the projection to tokens, None to project the patches.
+        norm_layer: normalization layer factory, called with the number of channels.
+        conv_stem_configs: the layers of a convolutional stem; None for the standard patch embedding.
 
     Raises:
         InvalidArgumentError: `patch_size` does not divide `image_size`.
@@ -241,20 +242,21 @@ class VisionTransformer(nn.Module):
                 nn.init.zeros_(layer.bias)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, image_size, image_size), normalised as the weights' transforms do.
+            x: float (N, 3, image_size, image_size), normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
 
         Raises:
-            InvalidArgumentError: images of another size.
+            InvalidArgumentError: the images are not `image_size` x `image_size` pixels.
         """
         _check_images(x, self.image_size)
-        patches = self.conv_proj(x).flatten(2).mT  # (N, L - 1, hidden_dim)
-        tokens = torch.cat([self.class_token.expand(x.shape[0], -1, -1), patches], dim=1)  # (N, L, hidden_dim)
+        patches = self.conv_proj(x).flatten(2).mT  # (N, patches, hidden_dim)
+        # Prepend the class token: (N, 1 + patches, hidden_dim).
+        tokens = torch.cat([self.class_token.expand(x.shape[0], -1, -1), patches], dim=1)
         logits: Tensor = self.heads(self.encoder(tokens)[:, 0])
         return logits
 
@@ -277,7 +279,7 @@ def _conv_stem(configs: Sequence[ConvStemConfig], hidden_dim: int) -> nn.Sequent
 
 
 def _rename_old_mlp(_module: nn.Module, state_dict: dict[str, Any], prefix: str, *_: Any) -> None:
-    """Rename, in place, what checkpoints from before 2022 call the layers of an MLP."""
+    """Rename the MLP keys of pre-2022 checkpoints in place, from `linear_1` and `linear_2` to `0` and `3`."""
     for key in [k for k in state_dict if k.startswith(prefix) and ".mlp.linear_" in k]:
         new = key.replace(".mlp.linear_1.", ".mlp.0.").replace(".mlp.linear_2.", ".mlp.3.")
         state_dict[new] = state_dict.pop(key)
@@ -290,7 +292,7 @@ def interpolate_embeddings(
     interpolation_mode: str = "bicubic",
     reset_heads: bool = False,
 ) -> OrderedDict[str, Tensor]:
-    """A state dict whose learned positions are resampled for images of another size.
+    """Return a copy of a state dict with its position embedding interpolated for a new image size.
 
     Args:
         image_size: side of the new images in pixels.
@@ -300,7 +302,7 @@ def interpolate_embeddings(
         reset_heads: leave out the classifier, to train one for other classes.
 
     Raises:
-        InvalidArgumentError: the state dict has no positions of shape (1, 1 + side * side, hidden_dim).
+        InvalidArgumentError: the state dict has no position embedding of shape (1, 1 + side * side, hidden_dim).
     """
     key = "encoder.pos_embedding"
     old = model_state.get(key)
@@ -314,13 +316,16 @@ def interpolate_embeddings(
     if new_side != side:
         grid = old[:, 1:].mT.reshape(1, -1, side, side)  # (1, hidden_dim, side, side)
         grid = F.interpolate(grid, size=(new_side, new_side), mode=interpolation_mode, align_corners=True)
-        # (1, 1 + new_side * new_side, hidden_dim); the class token's position stays
+        # Flatten the resized grid, and put the class token's unchanged embedding back in front of it.
         state[key] = torch.cat([old[:, :1], grid.flatten(2).mT], dim=1)
     return state
 
 
 _TRAINED_SIZE: Final = {"image_size": lambda meta: meta["min_size"][0]}
-"""Position embeddings are of the size that weights were trained with."""
+"""Passed as `register_model(fixed=...)`, this sets `image_size` from the metadata of published weights.
+
+Such weights work only at the size that they were trained with, because it determines the position embedding's length.
+"""
 
 
 @register_model(weights=ViT_B_16_Weights, fixed=_TRAINED_SIZE)
@@ -328,7 +333,8 @@ def vit_b_16(*, image_size: int = 224, **kwargs: Any) -> VisionTransformer:
     """Build ViT-B/16 (86.6 M parameters).
 
     Args:
-        image_size: height and width of the images in pixels, a multiple of the patches'; weights fix it.
+        image_size: height and width of the images in pixels, a multiple of the patch size. Must match `weights`, if
+            given.
         **kwargs: options of `VisionTransformer`: `num_classes`, `dropout`, `attention_dropout`, `representation_size`,
             `norm_layer` and `conv_stem_configs`.
     """
@@ -340,7 +346,8 @@ def vit_b_32(*, image_size: int = 224, **kwargs: Any) -> VisionTransformer:
     """Build ViT-B/32 (88.2 M parameters).
 
     Args:
-        image_size: height and width of the images in pixels, a multiple of the patches'; weights fix it.
+        image_size: height and width of the images in pixels, a multiple of the patch size. Must match `weights`, if
+            given.
         **kwargs: options of `VisionTransformer`: `num_classes`, `dropout`, `attention_dropout`, `representation_size`,
             `norm_layer` and `conv_stem_configs`.
     """
@@ -352,7 +359,8 @@ def vit_l_16(*, image_size: int = 224, **kwargs: Any) -> VisionTransformer:
     """Build ViT-L/16 (304.3 M parameters).
 
     Args:
-        image_size: height and width of the images in pixels, a multiple of the patches'; weights fix it.
+        image_size: height and width of the images in pixels, a multiple of the patch size. Must match `weights`, if
+            given.
         **kwargs: options of `VisionTransformer`: `num_classes`, `dropout`, `attention_dropout`, `representation_size`,
             `norm_layer` and `conv_stem_configs`.
     """
@@ -364,7 +372,8 @@ def vit_l_32(*, image_size: int = 224, **kwargs: Any) -> VisionTransformer:
     """Build ViT-L/32 (306.5 M parameters).
 
     Args:
-        image_size: height and width of the images in pixels, a multiple of the patches'; weights fix it.
+        image_size: height and width of the images in pixels, a multiple of the patch size. Must match `weights`, if
+            given.
         **kwargs: options of `VisionTransformer`: `num_classes`, `dropout`, `attention_dropout`, `representation_size`,
             `norm_layer` and `conv_stem_configs`.
     """
@@ -376,7 +385,8 @@ def vit_h_14(*, image_size: int = 224, **kwargs: Any) -> VisionTransformer:
     """Build ViT-H/14 (632.0 M parameters).
 
     Args:
-        image_size: height and width of the images in pixels, a multiple of the patches'; weights fix it.
+        image_size: height and width of the images in pixels, a multiple of the patch size. Must match `weights`, if
+            given.
         **kwargs: options of `VisionTransformer`: `num_classes`, `dropout`, `attention_dropout`, `representation_size`,
             `norm_layer` and `conv_stem_configs`.
     """

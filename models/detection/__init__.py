@@ -1,4 +1,4 @@
-"""Detectors, which find boxes, masks and keypoints in images of any sizes, in each image's own coordinates."""
+"""Object detection models. They take images of any size and return boxes, masks and keypoints in image coordinates."""
 
 from zoofleet.models.detection._detector import Detector
 from zoofleet.models.detection._masks import paste_masks

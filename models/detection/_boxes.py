@@ -1,6 +1,6 @@
-"""Box regression codes, and the matching and sampling of anchors against ground truth.
+"""Box encoding for regression, and the matching and sampling of anchors against the ground truth.
 
-Letters in shapes: A anchors, G true boxes of an image. Boxes are xyxy: x0, y0, x1, y1 in pixels.
+Shape notation: A = anchors, G = ground-truth boxes of an image. Boxes are xyxy: x0, y0, x1, y1 in pixels.
 """
 
 from __future__ import annotations
@@ -26,33 +26,40 @@ __all__ = [
 ]
 
 BELOW_LOW: Final = -1
-"""The match of an anchor that overlaps no true box enough, and is background."""
+"""The value that `match` returns, instead of a ground-truth box index, for a background anchor.
+
+An anchor is background if its IoU with every ground-truth box is below the low threshold.
+"""
 
 BETWEEN: Final = -2
-"""The match of an anchor that is neither clearly background nor clearly an object, and is ignored."""
+"""The value that `match` returns, instead of a ground-truth box index, for an anchor that the losses ignore.
 
-# An untrained head may ask for any growth, of which exp() must stay finite. The bound is Detectron's BBOX_XFORM_CLIP,
-# which the published weights were trained with: a side of 16 pixels grows to 1000.
+An anchor is ignored if its highest IoU with a ground-truth box is between the low and the high threshold.
+"""
+
+# The upper limit on the predicted log-scale deltas dw and dh when boxes are decoded, so that exp() stays finite even
+# for an untrained head. It lets a side of 16 pixels grow to at most 1000. The value is Detectron's BBOX_XFORM_CLIP,
+# which the published weights were trained with.
 _MAX_LOG_SCALE: Final = math.log(1000 / 16)
 
 SMOOTH_L1_BETA: Final = 1 / 9
-"""The distance of box codes at which their loss in the R-CNN family turns from quadratic to linear.
+"""The error at which the smooth L1 box loss of the R-CNN models changes from quadratic to linear.
 
-Faster R-CNN's published code writes it as sigma = 3, of which this is 1 / sigma squared.
+It equals 1 / sigma**2 for the sigma = 3 in Faster R-CNN's published code.
 """
 
 
 def at_least_float32(x: Tensor) -> Tensor:
-    """Return a tensor in float32, or in float64 where it is that: boxes and scores lose too much in half precision."""
+    """Convert to float32, but keep float64. Half precision is too coarse for boxes and scores."""
     return x.to(torch.promote_types(x.dtype, torch.float32))
 
 
 @dataclass(frozen=True, slots=True)
 class BoxCoder:
-    """Converts between boxes and their codes (dx, dy, dw, dh) relative to anchors.
+    """Converts between boxes and their regression deltas (dx, dy, dw, dh) relative to anchors, called codes here.
 
-    dx and dy are the distance of the centres in units of the anchor's width and height; dw and dh are the logarithms of
-    the ratios of width and height. Source: Girshick et al., R-CNN, arXiv:1311.2524, appendix C.
+    dx and dy are the offset between the centers, in units of the anchor's width and height. dw and dh are the
+    logarithms of the width and height ratios. Source: Girshick et al., R-CNN, arXiv:1311.2524, appendix C.
 
     Attributes:
         weights: factors that dx, dy, dw and dh are multiplied by.
@@ -61,14 +68,14 @@ class BoxCoder:
     weights: tuple[float, float, float, float] = (1.0, 1.0, 1.0, 1.0)
 
     def encode(self, boxes: Tensor, anchors: Tensor) -> Tensor:
-        """Return the codes of boxes relative to anchors.
+        """Encode boxes as regression deltas relative to anchors.
 
         Args:
             boxes: float xyxy (..., 4), of positive width and height.
             anchors: float xyxy of the same shape, of positive width and height.
 
         Returns:
-            Codes of the same shape.
+            Deltas of the same shape.
         """
         wx, wy, ww, wh = self.weights
         cx, cy, w, h = _center_size(boxes)
@@ -78,7 +85,7 @@ class BoxCoder:
         return torch.stack((dx, dy, ww * torch.log(w / anchor_w), wh * torch.log(h / anchor_h)), dim=-1)
 
     def decode(self, codes: Tensor, anchors: Tensor) -> Tensor:
-        """Return the boxes that codes stand for.
+        """Apply regression deltas to anchors, and return the resulting boxes.
 
         Args:
             codes: float (..., 4), of any dtype, as `encode` returns them.
@@ -99,28 +106,28 @@ class BoxCoder:
 
 @dataclass(frozen=True, slots=True)
 class LinearBoxCoder:
-    """Converts between boxes and the distances of their four sides from an anchor's centre.
+    """Converts between boxes and the distances of their four sides from an anchor's center.
 
     The distances are in units of the anchor's width and height. Source: Tian et al., FCOS, arXiv:1904.01355, section
     3.1.
     """
 
     def encode(self, boxes: Tensor, anchors: Tensor) -> Tensor:
-        """Return the distances to the left, top, right and bottom side of boxes from the centres of anchors.
+        """Return the distances to the left, top, right and bottom side of boxes from the centers of anchors.
 
         Args:
             boxes: float xyxy (..., 4).
             anchors: float xyxy of the same shape, of positive width and height.
 
         Returns:
-            Distances of the same shape, negative where the centre lies outside the box.
+            Distances of the same shape, negative where the center lies outside the box.
         """
         cx, cy, w, h = _center_size(anchors)
         x0, y0, x1, y1 = boxes.unbind(-1)
         return torch.stack(((cx - x0) / w, (cy - y0) / h, (x1 - cx) / w, (y1 - cy) / h), dim=-1)
 
     def decode(self, codes: Tensor, anchors: Tensor) -> Tensor:
-        """Return the boxes that distances stand for.
+        """Convert distances from the anchors' centers back to boxes.
 
         Args:
             codes: float (..., 4), of any dtype, as `encode` returns them.
@@ -141,15 +148,15 @@ def _center_size(boxes: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
 
 
 def match(iou: Tensor, low: float, high: float) -> Tensor:
-    """Match each anchor with the true box that it overlaps most.
+    """Match each anchor with the ground-truth box that it overlaps most.
 
     Args:
-        iou: float (G, A), the overlap (IoU) of each true box with each anchor.
-        low: an anchor whose greatest overlap is below this is background.
-        high: an anchor whose greatest overlap is this or more is an object.
+        iou: float (G, A), the IoU of each ground-truth box with each anchor.
+        low: an anchor is background if its best IoU is below this.
+        high: an anchor is foreground if its best IoU is at least this.
 
     Returns:
-        int64 (A,): the index of the true box, `BELOW_LOW` or `BETWEEN`.
+        int64 (A,): the index of the ground-truth box, `BELOW_LOW` or `BETWEEN`.
     """
     if iou.shape[0] == 0:
         return torch.full((iou.shape[1],), BELOW_LOW, dtype=torch.int64, device=iou.device)
@@ -159,17 +166,18 @@ def match(iou: Tensor, low: float, high: float) -> Tensor:
 
 
 def keep_best_anchors(matches: Tensor, iou: Tensor) -> Tensor:
-    """Give every true box an anchor, however little they overlap.
+    """Also match the best anchors of each ground-truth box, even if their IoU is below the thresholds.
 
-    An anchor that overlaps some true box as much as no other anchor does is matched with the true box that it itself
-    overlaps most. Source: Ren et al., Faster R-CNN, arXiv:1506.01497, section 3.1.2.
+    If an anchor has the highest IoU of all anchors with some box (ties included), it becomes foreground. It is matched
+    to the box that it overlaps most, which may be a different one. Source: Ren et al., Faster R-CNN, arXiv:1506.01497,
+    section 3.1.2.
 
     Args:
         matches: int64 (A,), the result of `match`.
-        iou: float (G, A), the overlap (IoU) of each true box with each anchor.
+        iou: float (G, A), the IoU of each ground-truth box with each anchor.
 
     Returns:
-        int64 (A,): the matches, changed for these anchors.
+        int64 (A,): the updated matches.
     """
     if iou.shape[0] == 0:
         return matches
@@ -178,16 +186,16 @@ def keep_best_anchors(matches: Tensor, iou: Tensor) -> Tensor:
 
 
 def claim_best_anchors(matches: Tensor, iou: Tensor) -> Tensor:
-    """Match each true box with the one anchor that overlaps it most, whatever that anchor was matched with.
+    """Match each ground-truth box to the anchor with the highest IoU, overriding that anchor's previous match.
 
     Source: Liu et al., SSD, arXiv:1512.02325, section 2.2.
 
     Args:
         matches: int64 (A,), the result of `match`.
-        iou: float (G, A), the overlap (IoU) of each true box with each anchor.
+        iou: float (G, A), the IoU of each ground-truth box with each anchor.
 
     Returns:
-        int64 (A,): the matches, changed for these anchors.
+        int64 (A,): the updated matches.
     """
     if iou.shape[0] == 0:
         return matches
@@ -197,19 +205,19 @@ def claim_best_anchors(matches: Tensor, iou: Tensor) -> Tensor:
 
 
 def sample(labels: Tensor, count: int, positive_fraction: float) -> tuple[Tensor, Tensor]:
-    """Draw positive and negative anchors at random for a loss.
+    """Randomly sample positive and negative anchors for a loss.
 
     Args:
-        labels: int64 (A,); an anchor is positive from 1 on, negative at 0, and never drawn below.
-        count: how many to draw in all, where there are enough.
-        positive_fraction: greatest share of positives in these, in [0, 1]; negatives fill up the rest.
+        labels: int64 (A,). 1 or more is positive, 0 is negative, and anchors with a label below 0 are ignored.
+        count: total number of anchors to sample, if there are enough.
+        positive_fraction: maximum fraction of positives in the sample, in [0, 1]. The rest are negatives.
 
     Returns:
-        Two bool masks (A,): the positives and the negatives drawn.
+        Two bool masks (A,): the sampled positives and the sampled negatives.
     """
     positives = torch.where(labels >= 1)[0]
     negatives = torch.where(labels == 0)[0]
-    # Positives are drawn first, as in the reference: equal seeds then give equal losses.
+    # Sample positives first, as torchvision does, so that the same seed gives the same losses.
     num_positives = min(len(positives), int(count * positive_fraction))
     drawn_positives = positives[torch.randperm(len(positives), device=labels.device)[:num_positives]]
     order = torch.randperm(len(negatives), device=labels.device)

@@ -1,4 +1,4 @@
-"""How the new layers of detectors draw their first weights."""
+"""Weight initialization for the layers that detectors add to a backbone."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["normal_init", "rare_object_init", "xavier_init"]
 
 
 def normal_init(module: nn.Module, std: float = 0.01) -> None:
-    """Draw the weights of all convolutions within a module anew from a normal distribution; biases become 0.
+    """Initialize the weights of all convolutions in a module from a normal distribution, and zero their biases.
 
     Args:
         module: the module; its other layers are left alone.
@@ -24,7 +24,7 @@ def normal_init(module: nn.Module, std: float = 0.01) -> None:
 
 
 def xavier_init(module: nn.Module) -> None:
-    """Draw the weights of all convolutions within a module anew from Glorot's uniform distribution; biases become 0.
+    """Initialize all convolutions in a module with Xavier (Glorot) uniform weights and zero biases.
 
     Args:
         module: the module; its other layers are left alone.
@@ -37,14 +37,14 @@ def xavier_init(module: nn.Module) -> None:
 
 
 def rare_object_init(logits: nn.Conv2d, prior_probability: float) -> None:
-    """Draw the weights of a layer of logits by `normal_init`, with a bias that says how rare objects are.
+    """Initialize a classification layer with `normal_init`, and set its bias to predict a low object probability.
 
-    Without it the loss on background would drown everything else when training starts. Source: Lin et al., Focal Loss,
+    Otherwise, the loss of the many background anchors would dominate early training. Source: Lin et al., Focal Loss,
     arXiv:1708.02002, section 3.3.
 
     Args:
         logits: the layer.
-        prior_probability: share of places that the untrained layer takes for an object, in (0, 1).
+        prior_probability: the object probability that the untrained layer predicts, in (0, 1).
     """
     normal_init(logits)
     nn.init.constant_(logits.bias, -math.log((1 - prior_probability) / prior_probability))  # type: ignore[arg-type]

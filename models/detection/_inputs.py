@@ -1,6 +1,6 @@
-"""Checks of the images and targets that detectors are called with.
+"""Validates the images and targets that are passed to a detector.
 
-Letters in shapes: N objects of an image, K keypoints of an object, H and W pixels.
+Shape notation: N = objects of an image, K = keypoints of an object, H and W = height and width in pixels.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ def check_images(images: object, channels: int) -> None:
     """Check that images are a non-empty list of float tensors (channels, H, W).
 
     Args:
-        images: whatever a detector was called with.
-        channels: the channels that the detector's transform normalises.
+        images: the value that was passed to the detector.
+        channels: the number of channels that the detector's transform expects.
 
     Raises:
-        InvalidArgumentError: they are something else.
+        InvalidArgumentError: `images` is not such a list.
     """
     if isinstance(images, Tensor) or not isinstance(images, Sequence) or not images:
         raise InvalidArgumentError(f"images must be a non-empty list of tensors, got {_kind(images)}")
@@ -45,13 +45,13 @@ def check_targets(images: Sequence[Tensor], targets: object) -> list[Target]:
 
     Args:
         images: the images, each (C, H, W), which passed `check_images`.
-        targets: whatever a detector was called with; `Detector.losses` says what it takes.
+        targets: the value that was passed to the detector. See `Detector.losses` for the format.
 
     Returns:
         The targets.
 
     Raises:
-        InvalidArgumentError: they are something else.
+        InvalidArgumentError: the targets are missing or malformed.
     """
     if targets is None:
         raise InvalidArgumentError("a detector in training mode needs targets, got None")
@@ -69,7 +69,7 @@ def _check_target(name: str, target: object, size: tuple[int, int]) -> None:
     if boxes.dim() != 2 or boxes.shape[1] != 4 or not boxes.is_floating_point():
         raise InvalidArgumentError(f"{name}: boxes must be float of shape (N, 4), got {_kind(boxes)}")
     count = len(boxes)
-    # Not >= rather than <, so that NaN is caught too.
+    # Negate the test for valid boxes, so that NaN coordinates are rejected too.
     bad = ~((boxes[:, 2:] > boxes[:, :2]).all(dim=1) & boxes.isfinite().all(dim=1))
     if bad.any():
         box = [round(value, 3) for value in boxes[bad][0].tolist()]
@@ -97,14 +97,14 @@ def _entry(name: str, target: Mapping[Any, Any], key: str) -> Tensor:
 
 
 def check_labels(targets: Sequence[Target], num_classes: int) -> None:
-    """Check that all labels are in [0, num_classes), as a wrong one would make every later CUDA call fail.
+    """Check that all labels are in [0, num_classes). On CUDA, an invalid label would make every later call fail.
 
     Args:
         targets: targets that passed `check_targets`.
-        num_classes: the classes that the detector tells apart, with the background.
+        num_classes: number of classes, including the background.
 
     Raises:
-        InvalidArgumentError: a label is outside; the message has the first.
+        InvalidArgumentError: a label is out of range. The message shows the first one.
     """
     labels = torch.cat([target["labels"] for target in targets])
     bad = labels[(labels < 0) | (labels >= num_classes)]

@@ -1,6 +1,6 @@
-"""Tensors that depend on sizes alone, kept from one batch to the next.
+"""Caches tensors that depend only on sizes, such as anchors, across batches.
 
-Making such a tensor on a CUDA device from Python's numbers waits for the device, or takes several launches.
+Creating such a tensor on a CUDA device from Python numbers needs a host synchronization or several kernel launches.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ __all__ = ["Kept", "constant"]
 
 
 class Kept:
-    """The tensors of one kind that were used last. May be used from any thread.
+    """A thread-safe LRU cache of tensors.
 
     Args:
-        most: greatest number of tensors.
+        most: maximum number of cached tensors.
     """
 
     def __init__(self, most: int) -> None:
@@ -31,32 +31,33 @@ class Kept:
         self._lock = threading.Lock()
 
     def get(self, key: Hashable, like: Tensor, make: Callable[[], Tensor]) -> Tensor:
-        """Return what `make` makes, or made of an equal key, device and CUDA stream before.
+        """Return the cached tensor for this key, device and CUDA stream. On a cache miss, call `make`.
 
         Args:
-            key: all that the tensor depends on, but for its device.
-            like: a tensor of the batch at hand, on the device that `make` uses.
-            make: makes the tensor.
+            key: everything that the tensor depends on, except its device.
+            like: any tensor of the current batch, on the device that `make` uses.
+            make: creates the tensor.
 
         Returns:
-            A tensor that nobody may write to.
+            A shared tensor. Do not modify it.
         """
-        # What is traced or captured is used no further: a fake tensor has no values, and a CUDA graph would go on to
-        # read the memory of a tensor that is no longer kept.
+        # Bypass the cache in two cases. While torch.compile or export traces the model, tensors are placeholders
+        # without values, which must not be cached. While a CUDA graph is being captured, it records memory addresses,
+        # and would keep reading a cached tensor's address after the tensor was evicted and freed.
         if torch.compiler.is_compiling() or type(like) is not Tensor:
             return make()
         stream = 0
         if like.is_cuda:
             if torch.cuda.is_current_stream_capturing():
                 return make()
-            # Another stream might read the tensor before it is made.
+            # Cache per stream, because another stream could read the tensor before it has been written.
             stream = torch.cuda.current_stream(like.device).cuda_stream
         full_key = (key, like.device, stream)
         with self._lock:
             if full_key in self._tensors:
                 self._tensors.move_to_end(full_key)
                 return self._tensors[full_key]
-        # Autograd refuses tensors that were made in inference mode, and a later call may be one of training.
+        # Autograd rejects tensors created in inference mode, and a later call may use this one for training.
         with torch.inference_mode(False), torch.no_grad():
             made = make()
         with self._lock:
@@ -70,6 +71,6 @@ _constants: Final = Kept(1024)
 
 
 def constant(values: Sequence[float] | Sequence[Sequence[float]], like: Tensor) -> Tensor:
-    """Return numbers as a tensor of the dtype and on the device of `like`; nobody may write to it."""
+    """Return `values` as a cached tensor with the dtype and device of `like`. Do not modify it."""
     key = (tuple(tuple(v) if isinstance(v, Sequence) else v for v in values), like.dtype)
     return _constants.get(key, like, lambda: upload(torch.tensor(values, dtype=like.dtype), like.device))

@@ -1,9 +1,9 @@
-"""Keypoints of Mask R-CNN's keypoint branch: from heatmaps to points, and the loss.
+"""Keypoint decoding from heatmaps, and the keypoint loss of Mask R-CNN.
 
 Source: He et al., "Mask R-CNN", arXiv:1703.06870, section 5.
 
-Letters in shapes: N boxes of all images, of which Ni are of image i, Gi true objects of image i, K keypoints of an
-object, M rows and columns of a heatmap, H and W pixels of a box.
+Shape notation: N = boxes of all images, Ni = boxes of image i, Gi = ground-truth objects of image i, K = keypoints of
+an object, M = height and width of a heatmap, H and W = height and width in pixels of a box.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ["keypoint_loss", "locate_keypoints"]
 
 
 def locate_keypoints(heatmaps: Tensor, boxes: Tensor) -> tuple[Tensor, Tensor]:
-    """Find the highest point of each heatmap, stretched over its box.
+    """Resize each heatmap to its box, and return the position of its maximum.
 
     Args:
         heatmaps: logits (N, K, M, M).
@@ -31,25 +31,31 @@ def locate_keypoints(heatmaps: Tensor, boxes: Tensor) -> tuple[Tensor, Tensor]:
         scores: float (N, K), the logits at these points.
     """
     heatmaps = at_least_float32(heatmaps)
-    extent = (boxes[:, 2:] - boxes[:, :2]).clamp(min=1)  # (N, 2), width and height
+    extent = (boxes[:, 2:] - boxes[:, :2]).clamp(min=1)  # Each box's width and height in pixels: (boxes, 2).
     pixels = extent.ceil().long()
     peaks = heatmaps.new_zeros((*heatmaps.shape[:2], 2))
     scores = heatmaps.new_zeros(heatmaps.shape[:2])
-    # Boxes differ in size, so each is resampled on its own; one transfer for all sizes. Two matrix products take less
-    # than half the time of `interpolate` over the whole heatmap, but would lose precision to autocasting.
+    # Resize each box's heatmaps to the size of that box. Boxes differ in size, so this needs a loop; `tolist` copies
+    # all sizes from the device at once. The bicubic resize is done with one matrix product per axis, which is more than
+    # twice as fast as `interpolate`. Autocast is off because it would lower the precision of those products.
     with torch.autocast(heatmaps.device.type, enabled=False):
         for i, (width, height) in enumerate(pixels.tolist()):
-            across, down = (_resampling(heatmaps, length) for length in (width, height))  # (W, M), (H, M)
-            stretched = down @ (heatmaps[i] @ across.T)  # (K, H, W)
-            scores[i], position = stretched.flatten(1).max(dim=1)  # (K,)
+            # Interpolation matrices for x and y: (width, heatmap side) and (height, heatmap side).
+            across, down = (_resampling(heatmaps, length) for length in (width, height))
+            stretched = down @ (heatmaps[i] @ across.T)  # (keypoints, height, width)
+            scores[i], position = stretched.flatten(1).max(dim=1)  # Each heatmap's maximum and its flat index.
             peaks[i, :, 0] = position % width
             peaks[i, :, 1] = position // width
-    places = (peaks + 0.5) * (extent / pixels)[:, None] + boxes[:, None, :2]  # (N, K, 2)
+    # Convert each peak from a pixel of the resized heatmap to x and y in the image: (boxes, keypoints, 2).
+    places = (peaks + 0.5) * (extent / pixels)[:, None] + boxes[:, None, :2]
     return torch.cat((places, torch.ones_like(places[..., :1])), dim=-1), scores
 
 
 def _resampling(heatmaps: Tensor, length: int) -> Tensor:
-    """Return the weights (length, M) of a row's cells in each pixel that heatmaps (..., M, M) are stretched to."""
+    """Return the matrix that resizes one axis of square heatmaps to `length` by bicubic interpolation.
+
+    For heatmaps (..., side, side), it has the shape (length, side), and `matrix @ heatmap` resizes the height.
+    """
     side = heatmaps.shape[-1]
     cells = torch.eye(side, dtype=heatmaps.dtype, device=heatmaps.device)
     return F.interpolate(cells[None, None], (length, side), mode="bicubic", align_corners=False)[0, 0]
@@ -58,27 +64,33 @@ def _resampling(heatmaps: Tensor, length: int) -> Tensor:
 def keypoint_loss(
     logits: Tensor, proposals: Sequence[Tensor], truths: Sequence[Tensor], keypoints: Sequence[Tensor]
 ) -> Tensor:
-    """Return the mean cross-entropy between heatmaps and the cells that visible keypoints lie in: a scalar.
+    """Return the mean cross-entropy between the heatmaps and the cells of the visible keypoints, as a scalar.
 
     Args:
         logits: (N, K, M, M), the heatmaps of the proposals of all images.
         proposals: float xyxy (Ni, 4) for each image, N in all.
-        truths: int64 (Ni,) for each image, the true object of each proposal, as an index into its `keypoints`.
+        truths: int64 (Ni,) for each image, the index into `keypoints` of each proposal's matched object.
         keypoints: float (Gi, K, 3) for each image, x, y and visibility, which is 0 for points to ignore.
     """
     side = logits.shape[-1]
-    true = torch.cat([points[index] for points, index in zip(keypoints, truths, strict=True)])  # (N, K, 3)
+    # The ground-truth x, y and visibility for each proposal: (proposals, keypoints, 3).
+    true = torch.cat([points[index] for points, index in zip(keypoints, truths, strict=True)])
     cells, counted = _cells(true, torch.cat(list(proposals)), side)
     if not counted.any():
-        return logits.sum() * 0  # nothing to learn from, but a gradient for every parameter
+        return logits.sum() * 0  # a zero loss that still gives every parameter a gradient
     return F.cross_entropy(at_least_float32(logits.flatten(2)[counted]), cells[counted])
 
 
 def _cells(keypoints: Tensor, boxes: Tensor, side: int) -> tuple[Tensor, Tensor]:
-    """Return the cell of each keypoint in a grid of `side` squared over its box, and whether it counts: (N, K) each."""
+    """Divide each box into a `side` x `side` grid, and find the grid cell that each of its keypoints falls in.
+
+    `keypoints` is (boxes, keypoints, 3): x, y and visibility. Return two tensors (boxes, keypoints): the cell's index,
+    row * side + column, and whether the keypoint is visible and inside the box.
+    """
     places = keypoints[..., :2]
-    start, end = boxes[:, None, :2], boxes[:, None, 2:]  # (N, 1, 2)
-    cell = ((places - start) * (side / (end - start))).floor().long()  # (N, K, 2)
-    cell = torch.where(places == end, side - 1, cell)  # the far edge belongs to the last cell
+    start, end = boxes[:, None, :2], boxes[:, None, 2:]  # Top left and bottom right corners: (boxes, 1, 2) each.
+    # Each keypoint's grid column and row: (boxes, keypoints, 2).
+    cell = ((places - start) * (side / (end - start))).floor().long()
+    cell = torch.where(places == end, side - 1, cell)  # put points on the right or bottom edge in the last grid cell
     inside = ((cell >= 0) & (cell < side)).all(dim=-1)
     return cell[..., 1] * side + cell[..., 0], inside & (keypoints[..., 2] > 0)

@@ -1,4 +1,4 @@
-"""Checks of the options that detectors are built with."""
+"""Validates the constructor options of detectors."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ __all__ = [
 
 
 class TransformOptions(TypedDict, total=False):
-    """The options of `GeneralizedRCNNTransform` that detectors pass on, besides those in their own signatures.
+    """The `GeneralizedRCNNTransform` options that detectors accept as extra keyword arguments.
 
     Attributes:
         size_divisible: the batch's height and width are padded to multiples of this, in pixels.
-        fixed_size: height and width in pixels that every image gets, whatever `min_size` and `max_size` are.
+        fixed_size: height and width in pixels to resize every image to. Overrides `min_size` and `max_size`.
     """
 
     size_divisible: int
@@ -34,14 +34,14 @@ class TransformOptions(TypedDict, total=False):
 
 
 def check_names(detector: type[nn.Module], options: Mapping[str, Any]) -> None:
-    """Check that what a detector was given beyond its signature are `TransformOptions`.
+    """Check that a detector's extra keyword arguments are all `TransformOptions`.
 
     Args:
         detector: the class, whose signature the error message lists.
         options: the `**options` that its constructor received.
 
     Raises:
-        InvalidArgumentError: an option has another name.
+        InvalidArgumentError: an option is unknown.
     """
     unknown = sorted(options.keys() - TransformOptions.__annotations__.keys())
     if unknown:
@@ -53,13 +53,13 @@ def check_names(detector: type[nn.Module], options: Mapping[str, Any]) -> None:
 
 
 def check_fractions(**values: Any) -> None:
-    """Check that thresholds and shares are numbers in [0, 1].
+    """Check that thresholds and fractions are numbers in [0, 1].
 
     Args:
-        values: each value under the name of its option.
+        values: the values, keyed by option name.
 
     Raises:
-        InvalidArgumentError: a value is something else; the message has the first, with its name.
+        InvalidArgumentError: a value is invalid. The message names the first one.
     """
     for name, value in values.items():
         if not (isinstance(value, int | float) and 0 <= value <= 1):
@@ -70,10 +70,10 @@ def check_counts(**values: Any) -> None:
     """Check that values are positive integers.
 
     Args:
-        values: each value under the name of its option.
+        values: the values, keyed by option name.
 
     Raises:
-        InvalidArgumentError: a value is something else; the message has the first, with its name.
+        InvalidArgumentError: a value is invalid. The message names the first one.
     """
     for name, value in values.items():
         positive(name, value)
@@ -87,7 +87,7 @@ def positive(name: str, value: Any) -> int:
         value: the option's value.
 
     Raises:
-        InvalidArgumentError: the value is something else.
+        InvalidArgumentError: the value is not a positive integer.
     """
     if not isinstance(value, int) or value < 1:
         raise InvalidArgumentError(f"{name} must be a positive integer, got {value!r}")
@@ -95,12 +95,12 @@ def positive(name: str, value: Any) -> int:
 
 
 def check_classes(num_classes: int | None, part: str, given: nn.Module | None) -> None:
-    """Check that a number of classes is given just where the detector itself makes the part that depends on it.
+    """Check that exactly one of `num_classes` and a custom predictor is given.
 
     Args:
         num_classes: the detector's option of that name.
-        part: the name of the option for that part, such as `box_predictor`.
-        given: that option's value; None where the detector makes the part.
+        part: the name of the predictor's option, such as `box_predictor`.
+        given: the custom predictor, or None if the detector builds its own.
 
     Raises:
         InvalidArgumentError: both are given, neither is, or the number is not positive.
@@ -118,7 +118,7 @@ def out_channels(backbone: nn.Module) -> int:
         backbone: the network that a detector was given.
 
     Raises:
-        InvalidArgumentError: it has no such attribute, or one that is not an integer.
+        InvalidArgumentError: the attribute is missing or is not an integer.
     """
     channels = getattr(backbone, "out_channels", None)
     if not isinstance(channels, int):

@@ -1,7 +1,7 @@
-"""From scored candidates to detections, for all images of a batch and all classes at once.
+"""Selects the final detections from scored candidates, for all images and classes of a batch at once.
 
-Letters in shapes: N images, A anchors, of which Ai are of feature map i, C classes, T best anchors or pairs of a map,
-K candidates of all images.
+Shape notation: N = images, A = anchors, Ai = anchors of feature map i, C = classes, T = best anchors or pairs of a map,
+K = candidates of all images.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ __all__ = ["Candidates", "Limits", "best_of_classes", "best_of_maps", "choose", 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Which of the detections of an image are needed; all, unless something is given.
+    """Filters for the detections of one image. The defaults keep all detections.
 
     Attributes:
-        score_threshold: least score, in [0, 1].
-        max_detections: greatest number, at least 0; those of the highest scores are taken.
+        score_threshold: minimum score, in [0, 1].
+        max_detections: maximum number of detections, at least 0. The highest scores are kept.
         labels: the wanted labels; None for all. Others are dropped before any limit on the number applies, including
             the detector's own.
-        nms_threshold: replaces the detector's own IoU threshold. The images of a batch must agree on it.
-        capacity: raises the detector's own limit on detections to this number, and a one-stage detector's candidates
-            in proportion. The largest capacity of a batch applies to all of its images.
+        nms_threshold: overrides the detector's IoU threshold for NMS. It must be the same for all images of a batch.
+        capacity: raises the detector's own limit on detections to this number. A one-stage detector scales its number
+            of candidates by the same factor. The largest capacity in a batch applies to all of its images.
     """
 
     score_threshold: float = 0.0
@@ -48,10 +48,10 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Candidates:
-    """Boxes that may become detections, of all images of a batch.
+    """Candidate boxes before non-maximum suppression (NMS), for all images of a batch.
 
     Attributes:
-        boxes: float xyxy (K, 4), in pixels of the batch.
+        boxes: float xyxy (K, 4), in pixels of the resized image.
         scores: float (K,).
         labels: int64 (K,); boxes of different labels do not suppress each other.
         images: int64 (K,), the position of each box's image in the batch.
@@ -72,46 +72,55 @@ def choose(
     min_side: float | None = None,
     min_score: float | None = None,
 ) -> list[Detection]:
-    """Clip boxes to their images, suppress those that better ones of their label overlap, and keep the best.
+    """Clip boxes to their images, apply NMS per image and label, and keep the highest scores.
 
     Args:
         candidates: the candidates of all images.
-        sizes: height and width in pixels of each image within the batch.
-        iou_threshold: overlap (IoU) above which the weaker of two boxes of one label and image goes.
-        limit: greatest number of detections of an image.
-        min_side: least length in pixels of both sides of a clipped box; None for any length.
+        sizes: height and width in pixels of each resized image, without padding.
+        iou_threshold: IoU threshold for NMS.
+        limit: maximum number of detections per image.
+        min_side: minimum width and height in pixels of a clipped box; None for no minimum.
         min_score: minimum score; None for any score.
 
     Returns:
         `boxes`, `labels` and `scores` of each image, by descending score.
     """
-    borders = constant([(w, h, w, h) for h, w in sizes], candidates.boxes)  # (N, 4)
-    clipped = torch.minimum(candidates.boxes.clamp(min=0), borders[candidates.images])  # (K, 4)
+    # The largest x0, y0, x1, y1 for each image: (images, 4).
+    borders = constant([(w, h, w, h) for h, w in sizes], candidates.boxes)
+    clipped = torch.minimum(candidates.boxes.clamp(min=0), borders[candidates.images])  # (candidates, 4)
     scores, images = candidates.scores, candidates.images
-    # Unwanted candidates are masked rather than removed, since each removal is a host synchronization.
+    # Mark the candidates that pass `min_score` and `min_side` in a boolean mask instead of removing the others.
+    # Removing them would make the CPU wait for the GPU, to learn the size of the result.
     wanted = torch.ones_like(images, dtype=torch.bool) if min_score is None else scores >= min_score
     if min_side is not None:
         wanted = wanted & (clipped[:, 2:] - clipped[:, :2] >= min_side).all(dim=1)
-    # A group for each label and image, so that one pass serves them all. An unwanted box is alone in its group.
+    # NMS only compares boxes with the same group number. Give each (label, image) pair its own number, so that one call
+    # handles the whole batch. Give each box that failed the score or size filter a unique negative number (`alone`), so
+    # that it cannot suppress any other box.
     alone = -1 - torch.arange(images.shape[0], device=images.device)
     kept = padded_nms(
         clipped, scores, torch.where(wanted, candidates.labels * len(sizes) + images, alone), iou_threshold
     )
-    owners = torch.where((kept >= 0) & wanted[kept], images[kept], len(sizes))  # the rest is sorted to the end
+    # `kept` holds the indices of the boxes that survived NMS, padded with -1. Find the image index of each. Padding and
+    # filtered boxes get the index len(sizes), so that they sort after all real images.
+    owners = torch.where((kept >= 0) & wanted[kept], images[kept], len(sizes))
     counts = owners.new_zeros(len(sizes) + 1).index_add(0, owners, torch.ones_like(owners)).tolist()
-    order = kept[owners.argsort(stable=True)]  # by image, and still by falling score within each
+    order = kept[owners.argsort(stable=True)]  # Group by image. The stable sort keeps the descending scores.
     if max(counts[:-1], default=0) > limit:
         order = torch.cat([part[:limit] for part in torch.split(order, counts)[:-1]])
     counts = [min(count, limit) for count in counts[:-1]]
     best = order[: sum(counts)]
-    # Copies, since autograd does not let callers change the views of a split in place.
-    split: Any = torch.split_with_sizes_copy  # its stub lacks the return type
+    # Split into copies, because autograd does not let callers modify the views from `split` in place.
+    split: Any = torch.split_with_sizes_copy  # Typed as Any, because torch's type stub declares no return value.
     parts = (split(values[best], counts) for values in (clipped, candidates.labels, scores))
     return [dict(zip(("boxes", "labels", "scores"), each, strict=True)) for each in zip(*parts, strict=True)]
 
 
 def nms_threshold_of(limits: Sequence[Limits] | None, own: float) -> float:
-    """Return the IoU threshold of a batch, or raise InvalidArgumentError if its images ask for different ones."""
+    """Return the IoU threshold for NMS in a batch: the one in `limits` if set, otherwise the detector's `own`.
+
+    `limits` has one entry per image. Raise InvalidArgumentError if the images need different thresholds.
+    """
     first, *others = {own if limit.nms_threshold is None else limit.nms_threshold for limit in limits or [Limits()]}
     if others:
         raise InvalidArgumentError(f"the limits have the nms_threshold {first} and {others[0]}; accepted: one value")
@@ -119,7 +128,11 @@ def nms_threshold_of(limits: Sequence[Limits] | None, own: float) -> float:
 
 
 def capacity_of(limits: Sequence[Limits] | None, own: int) -> int:
-    """Return how many detections of each image a detector keeps, given its own limit."""
+    """Return the maximum number of detections per image for a batch.
+
+    This is `own`, the number that the detector was configured with, unless an image's entry in `limits` asks for a
+    higher `capacity`.
+    """
     return max([own, *(limit.capacity for limit in limits or ())])
 
 
@@ -128,7 +141,7 @@ def of_wanted_labels(values: Tensor, limits: Sequence[Limits] | None, images: Te
 
     Args:
         values: (N, A, C), or (K, C) with `images`.
-        limits: the limits of each image; None for none.
+        limits: the limits of each image, or None.
         images: int64 (K,), the position of each row's image in the batch.
     """
     if limits is None or all(limit.labels is None for limit in limits):
@@ -140,15 +153,16 @@ def of_wanted_labels(values: Tensor, limits: Sequence[Limits] | None, images: Te
 
 
 def within(detections: Sequence[Detection], limits: Sequence[Limits] | None) -> list[Detection]:
-    """Return the detections of each image that its limits let through, in new dicts.
+    """Apply each image's score threshold and maximum count to its detections, and return new dicts.
 
     Args:
         detections: `scores` (N,) by descending value, and other tensors (N, ...), of each image.
-        limits: the limits of each image; None for none.
+        limits: the limits of each image, or None.
     """
     if limits is None:
         return list(detections)
-    scores = pad_sequence([each["scores"] for each in detections], batch_first=True, padding_value=-math.inf)  # (N, K)
+    # Pad each image's scores to the same length: (images, most detections in any image).
+    scores = pad_sequence([each["scores"] for each in detections], batch_first=True, padding_value=-math.inf)
     is_above = scores >= constant([limit.score_threshold for limit in limits], scores)[:, None]
     kept = []
     for detection, above, limit in zip(detections, is_above.sum(dim=1).tolist(), limits, strict=True):
@@ -158,26 +172,27 @@ def within(detections: Sequence[Detection], limits: Sequence[Limits] | None) -> 
 
 
 def best_of_classes(scores: Tensor, *, count: int, threshold: float) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Find the best anchors for each class in each image.
+    """Select the top-scoring anchors for each class in each image.
 
     Args:
         scores: (N, A, C).
-        count: greatest number of anchors of a class in an image.
+        count: maximum number of anchors per class and image.
         threshold: scores must be above this.
 
     Returns:
-        images, anchors, labels: int64 (K,), positions in the three dimensions of `scores`, by image.
+        images, anchors, labels: int64 (K,), indices into the three dimensions of `scores`, sorted by image.
         scores: float (K,).
     """
     images, anchors, classes = scores.shape
-    # Sorting each class is what takes long, and where objects are few none has too many. If all together have more
-    # than would fill each, one certainly has, and they need not even be listed. On a GPU, sorting is cheaper
-    # than the host synchronizations of these checks.
+    # Fast path for the CPU: if no class of any image has more than `count` scores above the threshold, return all
+    # scores above it and skip the slow per-class top-k below. The total number is a cheap first test of that condition.
+    # On a GPU, these tests would wait for the device, which costs more than the top-k.
     if not scores.is_cuda and int((above := scores > threshold).count_nonzero()) <= images * classes * count:
         image, anchor, label = torch.where(above)
         if int((image * classes + label).bincount(minlength=1).max()) <= count:
             return image, anchor, label, scores[image, anchor, label]
-    top, index = scores.transpose(1, 2).topk(min(count, anchors), dim=2)  # (N, C, T)
+    # The best scores of each class, and their anchor indices: (images, classes, up to `count`).
+    top, index = scores.transpose(1, 2).topk(min(count, anchors), dim=2)
     image, label, rank = torch.where(top > threshold)
     return image, index[image, label, rank], label, top[image, label, rank]
 
@@ -185,24 +200,24 @@ def best_of_classes(scores: Tensor, *, count: int, threshold: float) -> tuple[Te
 def best_of_maps(
     logits: Sequence[Tensor], qualities: Sequence[Tensor] | None, *, count: int, threshold: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Find the best pairs of an anchor and a class in each feature map of each image.
+    """Select the top-scoring (anchor, class) pairs in each feature map of each image.
 
-    A pair's score is the sigmoid of its logit or, with qualities, the root of its product with the anchor's quality.
+    A pair's score is sigmoid(logit), or sqrt(sigmoid(logit) * sigmoid(quality)) if `qualities` is given.
 
     Args:
         logits: (N, Ai, C) for each map.
-        qualities: logits (N, Ai) of the anchors' qualities for each map; None where anchors have none.
-        count: greatest number of pairs of a map in an image.
+        qualities: per-anchor quality logits (N, Ai) for each map, such as FCOS's centerness; or None.
+        count: maximum number of pairs per feature map and image.
         threshold: scores must be above this.
 
     Returns:
-        images, anchors, labels: int64 (K,), by image; anchors are counted through all maps.
+        images, anchors, labels: int64 (K,), sorted by image. Anchor indices refer to the concatenation of all maps.
         scores: float (K,).
     """
     scores, anchors, labels, start = [], [], [], 0
     for i, logit in enumerate(logits):
         quality = None if qualities is None else qualities[i]
-        score, anchor, label = _best_of_map(logit, quality, count)  # (N, T) each
+        score, anchor, label = _best_of_map(logit, quality, count)  # (images, up to `count`) each
         scores.append(score)
         anchors.append(anchor + start)
         labels.append(label)
@@ -213,18 +228,26 @@ def best_of_maps(
 
 
 def _best_of_map(logits: Tensor, quality: Tensor | None, count: int) -> tuple[Tensor, Tensor, Tensor]:
-    """Return scores, anchors and labels, (N, T) each, of the best pairs of one map's logits (N, Ai, C)."""
+    """Select the `count` highest-scoring (anchor, class) pairs per image from one feature map.
+
+    `logits` is (images, anchors, classes). `quality` is None, or per-anchor logits (images, anchors) that are combined
+    into the scores, such as FCOS's centerness. Return the scores, anchor indices and class labels, each of shape
+    (images, up to `count`).
+    """
     classes = logits.shape[2]
-    # The best pairs belong to the anchors with the best classes: the sigmoid of nearly all others is never needed.
-    best = _score(logits.amax(dim=2), quality)  # (N, A)
-    top = best.topk(min(count, logits.shape[1]), dim=1).indices  # (N, T)
-    chosen = logits.gather(1, top[:, :, None].expand(-1, -1, classes))  # (N, T, C)
-    scores = _score(chosen, None if quality is None else quality.gather(1, top)[:, :, None]).flatten(1)  # (N, T * C)
+    # Select in two steps, to avoid computing the sigmoid of almost all logits. First rank the anchors by the score of
+    # their best class, and keep the top `count`. The top `count` (anchor, class) pairs must all belong to those
+    # anchors, so only their classes are then scored.
+    best = _score(logits.amax(dim=2), quality)  # (images, anchors)
+    top = best.topk(min(count, logits.shape[1]), dim=1).indices  # (images, kept anchors)
+    chosen = logits.gather(1, top[:, :, None].expand(-1, -1, classes))  # (images, kept anchors, classes)
+    # The score of every class of the kept anchors: (images, kept anchors * classes).
+    scores = _score(chosen, None if quality is None else quality.gather(1, top)[:, :, None]).flatten(1)
     score, pair = scores.topk(min(count, scores.shape[1]), dim=1)
     return score, top.gather(1, pair // classes), pair % classes
 
 
 def _score(logits: Tensor, quality: Tensor | None) -> Tensor:
-    """Return the sigmoid of logits or, with logits of quality, the root of its product with their sigmoid."""
+    """Return sigmoid(logits), or sqrt(sigmoid(logits) * sigmoid(quality)) if `quality` is given."""
     scores = at_least_float32(logits).sigmoid()
     return scores if quality is None else (scores * at_least_float32(quality).sigmoid()).sqrt()

@@ -1,4 +1,4 @@
-"""What code that replaces a detector's heads asks of its backbone."""
+"""Inspects a backbone, for code that builds or replaces a detector's heads."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ __all__ = ["retrieve_out_channels"]
 
 
 def retrieve_out_channels(model: nn.Module, size: tuple[int, int]) -> list[int]:
-    """Return the number of channels of each feature map of a backbone, found by a run on an empty image.
+    """Return the number of channels of each feature map of a backbone, by running it on an all-zero image.
 
     Args:
-        model: the backbone, which turns (1, 3, height, width) into a dict of feature maps or into one; its mode is left
-            as it was.
+        model: the backbone, which maps (1, 3, height, width) to one feature map or a dict of them. Its training mode is
+            restored afterward.
         size: height and width of the image in pixels.
     """
     training = model.training

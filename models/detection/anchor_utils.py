@@ -1,6 +1,7 @@
-"""Anchors: the boxes that detectors regress from, laid over the cells of their feature maps.
+"""Generates anchors: the reference boxes at each feature map cell that detectors predict offsets from.
 
-Letters in shapes: N images, C channels, H and W cells of a feature map, K anchors at each cell, A anchors of all maps.
+Shape notation: N = images, C = channels, H and W = height and width of a feature map, K = anchors at each cell,
+A = anchors of all maps.
 """
 
 from __future__ import annotations
@@ -21,15 +22,17 @@ from zoofleet.models.ops._cuda import upload
 __all__ = ["AnchorGenerator", "DefaultBoxGenerator", "by_anchor"]
 
 _anchors: Final = Kept(16)
-"""The anchors of the last sizes of batches. Those of 1333 x 1333 pixels take 7 MB."""
+"""Cached anchors for the most recent input sizes. The anchors for 1333 x 1333 pixels take 7 MB."""
 
 
 def by_anchor(values: Tensor, columns: int) -> Tensor:
-    """Reorder what a head computed for each cell into a row for each anchor, in the order of the generators' boxes.
+    """Reshape a head's output to one row per anchor, ordered by row, column and anchor, as the anchors are.
+
+    Below, N is the number of images, H and W are the feature map's size, and K is the number of anchors per position.
 
     Args:
         values: (N, K * columns, H, W).
-        columns: values of each anchor.
+        columns: number of values per anchor.
 
     Returns:
         (N, H * W * K, columns).
@@ -38,40 +41,42 @@ def by_anchor(values: Tensor, columns: int) -> Tensor:
 
 
 class _Generator(nn.Module):
-    """Lays the same boxes over the cells of every image; a subclass says which boxes."""
+    """Base class of the anchor generators. All images of a batch get the same boxes, which a subclass defines."""
 
     @abstractmethod
     def num_anchors_per_location(self) -> list[int]:
-        """Return the number of boxes at each cell, by feature map."""
+        """Return the number of boxes per spatial position, for each feature map."""
 
     @abstractmethod
     def _definition(self) -> str:
-        """Return all that the boxes depend on beside the sizes of the maps and of the batch."""
+        """Return the generator's settings, such as its sizes and aspect ratios, as a string to cache anchors by."""
 
     @abstractmethod
     def _lay(self, index: int, cells: tuple[int, int], size: tuple[int, int], device: torch.device) -> Tensor:
-        """Return the boxes of one feature map, float32 xyxy (H, W, K, 4) in pixels of the batch.
+        """Return the anchors of one feature map, as float32 x0, y0, x1, y1 in pixels of the resized image.
+
+        The shape is (H, W, K, 4), for a map of H x W positions with K anchors at each.
 
         Args:
             index: the map's position among the maps.
             cells: rows H and columns W of the map.
             size: height and width of the batch in pixels.
-            device: where to make them.
+            device: the device to create the boxes on.
         """
 
     def forward(self, image_list: ImageList, feature_maps: Sequence[Tensor]) -> list[Tensor]:
-        """Lay the boxes of all feature maps.
+        """Generate the boxes of all feature maps.
 
         Args:
             image_list: the batch that the maps were computed from.
-            feature_maps: (N, C, H, W) each, as many as the generator was made for.
+            feature_maps: (N, C, H, W) each, as many as the generator is configured for.
 
         Returns:
-            The same tensor for each image: float32 xyxy (A, 4) in pixels of the batch, by map, then by row, column and
-            position within the cell. It is kept for later batches of this size: do not write to it.
+            The same tensor for each image: float32 xyxy (A, 4) in pixels of the resized image, ordered by map, row,
+            column and anchor within the cell. It is cached for later batches of this size, so do not modify it.
 
         Raises:
-            InvalidArgumentError: the number of maps is another.
+            InvalidArgumentError: the number of feature maps does not match the configuration.
         """
         maps = len(self.num_anchors_per_location())
         if len(feature_maps) != maps:
@@ -89,19 +94,19 @@ class _Generator(nn.Module):
 
 
 class AnchorGenerator(_Generator):
-    """Lays anchors of several sizes and aspect ratios, centred on each cell's top left corner.
+    """Generates anchors of several sizes and aspect ratios, centered on each cell's top left corner.
 
     Within a cell anchors are ordered by ratio, then by size. Source: Ren et al., "Faster R-CNN", arXiv:1506.01497,
     section 3.1.1.
 
     Args:
-        sizes: for each feature map the square roots of its anchors' areas, in pixels; a number in the place of a
-            sequence is the map's only size.
-        aspect_ratios: for each feature map its anchors' ratios of height to width; numbers in the place of sequences
-            are the ratios of every map.
+        sizes: for each feature map, the anchor sizes (square root of the area) in pixels. A single number gives that
+            map one size.
+        aspect_ratios: for each feature map, the anchors' height-to-width ratios. A flat sequence of numbers applies to
+            every map.
 
     Raises:
-        InvalidArgumentError: there is no feature map, or there are not as many of `aspect_ratios` as of `sizes`.
+        InvalidArgumentError: `sizes` is empty, or `sizes` and `aspect_ratios` differ in length.
     """
 
     def __init__(
@@ -121,7 +126,7 @@ class AnchorGenerator(_Generator):
             )
 
     def num_anchors_per_location(self) -> list[int]:
-        """Return the number of anchors at each cell, by feature map."""
+        """Return the number of anchors per spatial position, for each feature map."""
         return [len(s) * len(r) for s, r in zip(self.sizes, self.aspect_ratios, strict=True)]
 
     def _definition(self) -> str:
@@ -132,11 +137,16 @@ class AnchorGenerator(_Generator):
         x = torch.arange(columns, device=device) * (width // columns)
         y = torch.arange(rows, device=device) * (height // rows)
         corner_y, corner_x = torch.meshgrid(y, x, indexing="ij")
-        corners = torch.stack((corner_x, corner_y, corner_x, corner_y), dim=-1)  # (H, W, 4)
-        return corners[:, :, None] + upload(self._around_origin(index), device)  # (H, W, K, 4)
+        # Each cell's top left corner as x, y, x, y in pixels: (rows, columns, 4).
+        corners = torch.stack((corner_x, corner_y, corner_x, corner_y), dim=-1)
+        # Shift the origin-centered anchors to every cell: (rows, columns, anchors per cell, 4).
+        return corners[:, :, None] + upload(self._around_origin(index), device)
 
     def _around_origin(self, index: int) -> Tensor:
-        """Return a cell's anchors around (0, 0), rounded to pixels: float32 (K, 4)."""
+        """Return one anchor per aspect ratio and size of feature map `index`, centered on (0, 0).
+
+        The result is float32 (anchors, 4): x0, y0, x1, y1, rounded to whole pixels.
+        """
         size = torch.tensor(self.sizes[index], dtype=torch.float32)
         root = torch.tensor(self.aspect_ratios[index], dtype=torch.float32).sqrt()
         w = (1 / root[:, None] * size).flatten()
@@ -144,26 +154,26 @@ class AnchorGenerator(_Generator):
         return (torch.stack((-w, -h, w, h), dim=1) / 2).round()
 
     def extra_repr(self) -> str:
-        """Return what `print` shows of the module: its sizes and aspect ratios."""
+        """Return the sizes and aspect ratios for the module's `repr`."""
         return f"sizes={self.sizes}, aspect_ratios={self.aspect_ratios}"
 
 
 class DefaultBoxGenerator(_Generator):
-    """Lays SSD's default boxes, centred in each cell.
+    """Generates SSD's default boxes (anchors), centered in each cell.
 
     Source: Liu et al., "SSD: Single Shot MultiBox Detector", arXiv:1512.02325, section 2.2. Sizes are fractions of the
     image's height and width.
 
     Args:
-        aspect_ratios: for each feature map its boxes' ratios besides 1; each stands for itself and its inverse.
+        aspect_ratios: for each feature map, the aspect ratios other than 1. Each ratio r adds boxes for r and 1 / r.
         min_ratio: size of the first map's boxes.
-        max_ratio: size of the last map's boxes; the sizes between are spaced evenly, and 1 follows the last.
-        scales: the sizes themselves, one for each map and one more, in the place of `min_ratio` and `max_ratio`.
-        steps: pixels between neighbouring cells of each map; None for the image's size over the map's.
-        clip: whether boxes are cut to be no wider and no higher than the image.
+        max_ratio: size of the last map's boxes. The sizes in between are evenly spaced, and a final 1 is appended.
+        scales: explicit sizes, one per map plus one more. Overrides `min_ratio` and `max_ratio`.
+        steps: stride of each map in pixels; None for the image size divided by the map size.
+        clip: whether to limit the width and height of the boxes to the image's.
 
     Raises:
-        InvalidArgumentError: there is no feature map, or not one of `steps`, or of `scales`, for each.
+        InvalidArgumentError: `aspect_ratios` is empty, or `steps` or `scales` has the wrong length.
     """
 
     def __init__(
@@ -194,7 +204,7 @@ class DefaultBoxGenerator(_Generator):
         self.clip = clip
 
     def num_anchors_per_location(self) -> list[int]:
-        """Return the number of default boxes at each cell, by feature map."""
+        """Return the number of default boxes per spatial position, for each feature map."""
         return [2 + 2 * len(ratios) for ratios in self.aspect_ratios]
 
     def _definition(self) -> str:
@@ -202,18 +212,22 @@ class DefaultBoxGenerator(_Generator):
 
     def _lay(self, index: int, cells: tuple[int, int], size: tuple[int, int], device: torch.device) -> Tensor:
         (rows, columns), (height, width) = cells, size
-        # Cells along each axis, as the image's size over the step: a fraction where the step does not divide it.
+        # The number of cells that span the image vertically and horizontally, used below to express cell centers as
+        # fractions of the image. With explicit strides (`steps`), it is image size / stride, which can be fractional.
         down, across = (height / self.steps[index], width / self.steps[index]) if self.steps else (rows, columns)
         y = (torch.arange(rows, dtype=torch.float32, device=device) + 0.5) / down
         x = (torch.arange(columns, dtype=torch.float32, device=device) + 0.5) / across
         center_y, center_x = torch.meshgrid(y, x, indexing="ij")
-        centers = torch.stack((center_x, center_y), dim=-1)[:, :, None]  # (H, W, 1, 2)
-        half = self._shapes(index).to(device) / 2  # (K, 2)
-        boxes = torch.cat((centers - half, centers + half), dim=-1)  # (H, W, K, 4)
+        centers = torch.stack((center_x, center_y), dim=-1)[:, :, None]  # (rows, columns, 1, 2)
+        half = self._shapes(index).to(device) / 2  # Half widths and heights: (boxes per cell, 2).
+        boxes = torch.cat((centers - half, centers + half), dim=-1)  # (rows, columns, boxes per cell, 4)
         return boxes * torch.tensor((width, height, width, height), device=device)
 
     def _shapes(self, index: int) -> Tensor:
-        """Return widths and heights of a map's boxes, as fractions of the image's: float32 (K, 2)."""
+        """Return the width and height of each default box in one cell of feature map `index`.
+
+        The result is float32 (boxes per cell, 2), in fractions of the image's width and height.
+        """
         scale = self.scales[index]
         between = math.sqrt(scale * self.scales[index + 1])
         shapes = [(scale, scale), (between, between)]

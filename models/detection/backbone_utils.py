@@ -1,6 +1,7 @@
-"""Backbones of detectors: classifiers cut open, with a feature pyramid, and frozen as far as asked.
+"""Builds detector backbones from classifiers: adds a feature pyramid (FPN) and freezes the early stages.
 
-Letters in shapes: N images, C channels, H and W pixels, Hi and Wi cells of feature map i.
+Shape notation: N = images, C = channels, H and W = height and width in pixels, Hi and Wi = height and width of feature
+map i.
 """
 
 from __future__ import annotations
@@ -41,17 +42,16 @@ NormLayer = Callable[..., nn.Module]
 
 
 class BackboneWithFPN(nn.Module):
-    """A network with a feature pyramid over the results of several of its children.
+    """A backbone with a feature pyramid (FPN) on the outputs of some of its child modules.
 
     Args:
         backbone: the network; its children are shared, not copied.
-        return_layers: names of the children that the pyramid stands on, each with the name of its map, the finest
-            first.
-        in_channels_list: channels of these children's results.
+        return_layers: maps the name of each child that feeds the pyramid to the name of its feature map, finest first.
+        in_channels_list: output channels of those children.
         out_channels: channels of every map of the pyramid.
-        extra_blocks: adds maps above the pyramid; None for one pooled from the coarsest map.
-        norm_layer: makes the layer after each of the pyramid's convolutions from its number of channels; None for no
-            such layer.
+        extra_blocks: adds coarser levels to the pyramid; None for `LastLevelMaxPool`.
+        norm_layer: normalization layer factory for the pyramid, called with the number of channels; None for no
+            normalization.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class BackboneWithFPN(nn.Module):
         self.out_channels = out_channels
 
     def forward(self, x: Tensor) -> dict[str, Tensor]:
-        """Turn images (N, 3, H, W) into maps (N, out_channels, Hi, Wi) by name, the finest first."""
+        """Turn images (N, 3, H, W) into a dict of feature maps with `out_channels` channels each, the finest first."""
         maps: dict[str, Tensor] = self.fpn(self.body(x))
         return maps
 
@@ -85,16 +85,15 @@ def resnet_fpn(
     """Build a feature pyramid over the stages of a ResNet: maps `0`, `1`, `2` and `3` at strides 4, 8, 16 and 32.
 
     Args:
-        resnet: the network; it is taken apart, and its first parts are frozen.
-        trainable_layers: how many of its five parts, counted from the last stage, are left to train; 0 to 5.
-        returned_layers: the stages, 1 to 4, that the pyramid stands on; the maps are numbered from 0 whichever they
-            are.
-        extra_blocks: adds maps above the pyramid; None for one pooled from the coarsest map.
-        norm_layer: makes the layer after each of the pyramid's convolutions from its number of channels; None for no
-            such layer.
+        resnet: the network. Its layers are reused, and the early ones are frozen in place.
+        trainable_layers: number of trainable stages, counted from the last; 0 to 5, where 5 includes the stem.
+        returned_layers: the stages, 1 to 4, that feed the pyramid. The output maps are always numbered from 0.
+        extra_blocks: adds coarser levels to the pyramid; None for `LastLevelMaxPool`.
+        norm_layer: normalization layer factory for the pyramid, called with the number of channels; None for no
+            normalization.
 
     Raises:
-        InvalidArgumentError: there are not so many parts, or no such stage.
+        InvalidArgumentError: `trainable_layers` or `returned_layers` is out of range.
     """
     _check_parts(trainable_layers, 5)
     if not returned_layers or not set(returned_layers) <= {1, 2, 3, 4}:
@@ -123,20 +122,20 @@ def mobilenet_fpn(
     extra_blocks: ExtraFPNBlock | None = None,
     norm_layer: NormLayer | None = None,
 ) -> BackboneWithFPN:
-    """Build a feature pyramid over some parts of a MobileNet's features.
+    """Build a feature pyramid on some stages of a MobileNet.
 
-    A part begins with the first layer, with each that halves the resolution, and with the last.
+    Stages start at the first layer, at each strided layer and at the last layer.
 
     Args:
-        features: the network's layers; they are taken apart, and the first parts frozen.
-        trainable_layers: how many parts, counted from the last, are left to train.
-        returned_layers: the parts, from 0, whose first layers the pyramid stands on; None for the last two.
-        extra_blocks: adds maps above the pyramid; None for one pooled from the coarsest map.
-        norm_layer: makes the layer after each of the pyramid's convolutions from its number of channels; None for no
-            such layer.
+        features: the network's layers. They are reused, and the early ones are frozen in place.
+        trainable_layers: number of trainable stages, counted from the last.
+        returned_layers: the stages, counted from 0, whose first layers feed the pyramid; None for the last two.
+        extra_blocks: adds coarser levels to the pyramid; None for `LastLevelMaxPool`.
+        norm_layer: normalization layer factory for the pyramid, called with the number of channels; None for no
+            normalization.
 
     Raises:
-        InvalidArgumentError: there are not so many parts, or no such part.
+        InvalidArgumentError: `trainable_layers` or `returned_layers` is out of range.
     """
     layers = list(features)
     parts = freeze_mobilenet(layers, trainable_layers)
@@ -161,7 +160,11 @@ def _check_parts(trainable_layers: int, most: int) -> None:
 
 
 def _network(name: str, classes: tuple[type[nn.Module], ...], **options: Any) -> Any:
-    """Build the model of that name, whose builder must be in the module of one of the classes."""
+    """Build the registered model `name` for use as a backbone, after checking that it is of a supported family.
+
+    Raise InvalidArgumentError unless its builder is in the same module as one of `classes`, as `resnet50` is for
+    `ResNet`.
+    """
     if get_model_builder(name).__module__ not in {cls.__module__ for cls in classes}:
         wanted = " or ".join(cls.__name__ for cls in classes)
         raise InvalidArgumentError(f"backbone_name must name a builder of {wanted}, got {name!r}")
@@ -169,7 +172,10 @@ def _network(name: str, classes: tuple[type[nn.Module], ...], **options: Any) ->
 
 
 def _with_old_arguments(fn: Callable[..., nn.Module]) -> Callable[..., Any]:
-    """Let a function take positional arguments and `pretrained` too, as registered builders do."""
+    """Decorate a keyword-only backbone builder so that it also accepts deprecated torchvision-style calls.
+
+    These pass arguments by position, or `pretrained=True` instead of `weights`. Both emit a warning.
+    """
     names = list(inspect.signature(fn).parameters)
 
     @functools.wraps(fn)
@@ -196,14 +202,15 @@ def resnet_fpn_backbone(
 
     Args:
         backbone_name: name of a ResNet's builder, such as `resnet50`.
-        weights: weights of the ResNet, as a member of its enum, the name of one, or None for random ones.
-        norm_layer: makes the normalisation after each of the ResNet's convolutions from its number of channels.
-        trainable_layers: how many of its five parts, counted from the last stage, are left to train; 0 to 5.
-        returned_layers: the stages, 1 to 4, that the pyramid stands on; None for all.
-        extra_blocks: adds maps above the pyramid; None for one pooled from the coarsest map.
+        weights: weights of the ResNet, as a member of its weights enum, its name, or None for random initialization.
+        norm_layer: normalization layer factory for the ResNet, called with the number of channels.
+        trainable_layers: number of trainable stages, counted from the last; 0 to 5, where 5 includes the stem.
+        returned_layers: the stages, 1 to 4, that feed the pyramid; None for all.
+        extra_blocks: adds coarser levels to the pyramid; None for `LastLevelMaxPool`.
 
     Raises:
-        InvalidArgumentError: the builder is one of another network, there are not so many parts, or no such stage.
+        InvalidArgumentError: `backbone_name` is not a ResNet, or `trainable_layers` or `returned_layers` is out of
+            range.
         UnknownModelError: there is no builder of that name.
         UnknownWeightsError: there are no weights of that name.
     """
@@ -225,19 +232,20 @@ def mobilenet_backbone(
 ) -> nn.Module:
     """Build a MobileNet as a detector's backbone.
 
-    A part begins with the first layer, with each that halves the resolution, and with the last.
+    Stages start at the first layer, at each strided layer and at the last layer.
 
     Args:
         backbone_name: name of a MobileNet's builder, such as `mobilenet_v3_large`.
-        weights: weights of the MobileNet, as a member of its enum, the name of one, or None for random ones.
-        fpn: whether to build a feature pyramid over several of its parts; else there is one map of 256 channels.
-        norm_layer: makes the normalisation after each of the MobileNet's convolutions from its number of channels.
-        trainable_layers: how many of its parts, counted from the last, are left to train.
-        returned_layers: the parts, from 0, whose first layers the pyramid stands on; None for the last two.
-        extra_blocks: adds maps above the pyramid; None for one pooled from the coarsest map.
+        weights: weights of the MobileNet, as a member of its weights enum, its name, or None for random initialization.
+        fpn: whether to add a feature pyramid. If False, the backbone returns one map with 256 channels.
+        norm_layer: normalization layer factory for the MobileNet, called with the number of channels.
+        trainable_layers: number of trainable stages, counted from the last.
+        returned_layers: the stages, counted from 0, whose first layers feed the pyramid; None for the last two.
+        extra_blocks: adds coarser levels to the pyramid; None for `LastLevelMaxPool`.
 
     Raises:
-        InvalidArgumentError: the builder is one of another network, there are not so many parts, or no such part.
+        InvalidArgumentError: `backbone_name` is not a MobileNet, or `trainable_layers` or `returned_layers` is out of
+            range.
         UnknownModelError: there is no builder of that name.
         UnknownWeightsError: there are no weights of that name.
     """
@@ -263,20 +271,20 @@ def resnet50_fpn(
     extra_blocks: Callable[[], ExtraFPNBlock] = LastLevelMaxPool,
     norm_layer: NormLayer | None = None,
 ) -> BackboneWithFPN:
-    """Build ResNet-50 with a feature pyramid for a detector's builder, whose weights are loaded later.
+    """Build the ResNet-50 FPN backbone for a detector builder.
 
     Args:
-        weights: weights of the whole detector, which are not loaded here; None for none.
-        weights_backbone: weights of the ResNet; None for random ones.
-        trainable_layers: how many of its five parts, counted from the last stage, are left to train where there are
-            weights; None for 3.
+        weights: the detector's weights, or None. They are loaded later; here they only mark the backbone as pretrained.
+        weights_backbone: weights of the ResNet; None for random initialization.
+        trainable_layers: number of trainable stages, counted from the last, out of five (including the stem); None for
+            3. Ignored without pretrained weights.
         progress: whether to write a progress line to stderr while the weights are downloaded.
-        freeze_norms: whether to keep the statistics of trained batch norms, as detection batches are too small to renew
-            them.
-        returned_layers: the stages, 1 to 4, that the pyramid stands on.
-        extra_blocks: makes what adds maps above the pyramid.
-        norm_layer: makes the layer after each of the pyramid's convolutions from its number of channels; None for no
-            such layer.
+        freeze_norms: whether to freeze pretrained batch norms. Detection batches are too small to estimate their
+            statistics.
+        returned_layers: the stages, 1 to 4, that feed the pyramid.
+        extra_blocks: factory for the block that adds coarser levels to the pyramid.
+        norm_layer: normalization layer factory for the pyramid, called with the number of channels; None for no
+            normalization.
 
     Raises:
         InvalidArgumentError: `trainable_layers` is not in [0, 5].
@@ -300,15 +308,15 @@ def mobilenet_v3_large_fpn(
     *,
     progress: bool,
 ) -> BackboneWithFPN:
-    """Build MobileNetV3-Large with a feature pyramid for a detector's builder, whose weights are loaded later.
+    """Build the MobileNetV3-Large FPN backbone for a detector builder.
 
-    The pyramid stands on the last two parts: its maps are `0` and `1` at stride 32, and `pool` at 64.
+    The pyramid uses the last two stages. Its maps are `0` and `1` at stride 32, and `pool` at stride 64.
 
     Args:
-        weights: weights of the whole detector, which are not loaded here; None for none.
-        weights_backbone: weights of the MobileNet; None for random ones.
-        trainable_layers: how many of its six parts, counted from the last, are left to train where there are weights;
-            None for 3.
+        weights: the detector's weights, or None. They are loaded later; here they only mark the backbone as pretrained.
+        weights_backbone: weights of the MobileNet; None for random initialization.
+        trainable_layers: number of trainable stages, counted from the last, out of six; None for 3. Ignored without
+            pretrained weights.
         progress: whether to write a progress line to stderr while the weights are downloaded.
 
     Raises:
@@ -325,18 +333,17 @@ def mobilenet_v3_large_fpn(
 
 
 def freeze_mobilenet(layers: Sequence[nn.Module], trainable_layers: int) -> list[int]:
-    """Freeze all but the last parts of a MobileNet's features.
+    """Freeze all but the last `trainable_layers` stages of a MobileNet.
 
     Args:
         layers: the layers, in order.
-        trainable_layers: how many parts, counted from the last, are left to train.
+        trainable_layers: number of trainable stages, counted from the last.
 
     Returns:
-        The indices of the layers at which the parts begin: the first layer, each that halves the resolution, and the
-        last.
+        The index of the first layer of each stage. These are the first layer, each strided layer and the last layer.
 
     Raises:
-        InvalidArgumentError: there are not so many parts.
+        InvalidArgumentError: `trainable_layers` is out of range.
     """
     strided = [i for i, layer in enumerate(layers) if getattr(layer, "strided", False)]
     parts = [0, *strided, len(layers) - 1]
@@ -346,12 +353,12 @@ def freeze_mobilenet(layers: Sequence[nn.Module], trainable_layers: int) -> list
 
 
 def freeze_first(layers: Sequence[nn.Module], parts: Sequence[int], trainable_layers: int) -> None:
-    """Freeze all but the last parts of a network.
+    """Freeze all but the last `trainable_layers` stages of a network.
 
     Args:
         layers: the network's layers, in order.
-        parts: indices of the layers at which its parts begin.
-        trainable_layers: how many parts are left to train; 0 to `len(parts)`.
+        parts: the index of the first layer of each stage.
+        trainable_layers: number of trainable stages, 0 to `len(parts)`.
     """
     end = len(layers) if trainable_layers == 0 else parts[-trainable_layers]
     for layer in layers[:end]:
@@ -359,13 +366,13 @@ def freeze_first(layers: Sequence[nn.Module], parts: Sequence[int], trainable_la
 
 
 def drop_norm_eps(model: nn.Module, *, weights: WeightsEnum | None = None) -> None:
-    """Set the epsilon of frozen batch norms to 0 where a model has the weights COCO_V1, which were trained so.
+    """Set `eps` of the frozen batch norms to 0 if the weights are COCO_V1, which were trained with that value.
 
-    A step that detectors' builders take after their weights are loaded.
+    Detector builders run this as a `finish` step, after loading the weights.
 
     Args:
         model: the detector.
-        weights: its weights; None for random ones.
+        weights: its weights; None for random initialization.
     """
     if weights is not None and weights.name == "COCO_V1":
         for module in model.modules():
@@ -374,14 +381,14 @@ def drop_norm_eps(model: nn.Module, *, weights: WeightsEnum | None = None) -> No
 
 
 def num_trainable_layers(requested: int | None, *, is_trained: bool, most: int, default: int) -> int:
-    """Return how many parts of a backbone to train, counted from the last.
+    """Return the number of backbone stages to train, counted from the last.
 
     Args:
-        requested: how many its user asks for; None for the default.
-        is_trained: whether the backbone has trained weights; all parts of a random one are trained, with a warning
-            where something else is requested.
-        most: how many parts it has.
-        default: how many are trained where it has trained weights and nothing is requested.
+        requested: the number that the user asked for; None for the default.
+        is_trained: whether the backbone is pretrained. If not, all stages are trained, and passing `requested` causes a
+            warning.
+        most: total number of stages.
+        default: the number to use for a pretrained backbone if `requested` is None.
 
     Raises:
         InvalidArgumentError: `requested` is not in [0, most].

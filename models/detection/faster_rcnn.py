@@ -1,10 +1,10 @@
 """Faster R-CNN with a feature pyramid, the base of the R-CNN family.
 
-Sources: Ren et al., "Faster R-CNN", arXiv:1506.01497; Lin et al., "Feature Pyramid Networks", arXiv:1612.03144. The
-second versions: Li et al., "Benchmarking Detection Transfer Learning with Vision Transformers", arXiv:2111.11429.
+Sources: Ren et al., "Faster R-CNN", arXiv:1506.01497; Lin et al., "Feature Pyramid Networks", arXiv:1612.03144. For the
+v2 models: Li et al., "Benchmarking Detection Transfer Learning with Vision Transformers", arXiv:2111.11429.
 
-Letters in shapes: N images, C channels, H and W pixels, R regions of all images, Q rows and columns of a pooled region,
-D values of a region.
+Shape notation: N = images, C = channels, H and W = height and width in pixels, R = regions of all images, Q = height
+and width of a pooled region, D = features per region.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ __all__ = [
 
 
 def _anchors() -> AnchorGenerator:
-    """Return one size and three aspect ratios for each of five maps: arXiv:1612.03144, section 4.1."""
+    """Return the default anchors: one size and three aspect ratios per map (arXiv:1612.03144, section 4.1)."""
     return AnchorGenerator(sizes=((32,), (64,), (128,), (256,), (512,)), aspect_ratios=((0.5, 1.0, 2.0),) * 5)
 
 
@@ -64,8 +64,8 @@ class TwoMLPHead(nn.Module):
     """Two fully connected layers over pooled regions.
 
     Args:
-        in_channels: values of a pooled region: channels times rows times columns.
-        representation_size: values of a region that come out.
+        in_channels: size of a flattened region: channels * height * width.
+        representation_size: number of output features per region.
     """
 
     def __init__(self, in_channels: int, representation_size: int) -> None:
@@ -74,7 +74,7 @@ class TwoMLPHead(nn.Module):
         self.fc7 = nn.Linear(representation_size, representation_size)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Turn pooled regions (R, C, Q, Q) into values (R, representation_size)."""
+        """Turn pooled regions (regions, channels, height, width) into features (regions, representation_size)."""
         return F.relu(self.fc7(F.relu(self.fc6(x.flatten(1)))))
 
 
@@ -83,9 +83,9 @@ class FastRCNNConvFCHead(nn.Sequential):
 
     Args:
         input_size: channels, rows and columns of a pooled region.
-        conv_layers: channels that come out of each convolution.
-        fc_layers: values that come out of each fully connected layer.
-        norm_layer: makes the layer after each convolution from its number of channels; None for no such layer.
+        conv_layers: output channels of each convolution.
+        fc_layers: output features of each fully connected layer.
+        norm_layer: normalization layer factory, called with the number of channels; None for no normalization.
     """
 
     def __init__(
@@ -113,11 +113,11 @@ class FastRCNNConvFCHead(nn.Sequential):
 
 
 class FastRCNNPredictor(nn.Module):
-    """Two layers that give the class and the box codes of regions.
+    """Two parallel linear layers that predict the class logits and box deltas of each region.
 
     Args:
-        in_channels: values of a region.
-        num_classes: number of classes, with the background.
+        in_channels: number of input features per region.
+        num_classes: number of classes, including the background.
     """
 
     def __init__(self, in_channels: int, num_classes: int) -> None:
@@ -126,13 +126,16 @@ class FastRCNNPredictor(nn.Module):
         self.bbox_pred = nn.Linear(in_channels, num_classes * 4)
 
     def forward(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """Turn values (R, D) or (R, D, 1, 1) into logits (R, num_classes) and box codes (R, num_classes * 4)."""
-        x = x.flatten(1)  # (R, in_channels)
+        """Predict class logits (regions, num_classes) and box deltas (regions, num_classes * 4).
+
+        The input is features of shape (regions, in_channels) or (regions, in_channels, 1, 1).
+        """
+        x = x.flatten(1)  # (regions, in_channels)
         return self.cls_score(x), self.bbox_pred(x)
 
 
 class FasterRCNNOptions(TransformOptions, total=False):
-    """The options of `FasterRCNN` that its subclasses pass on, which are documented there."""
+    """The `FasterRCNN` options that its subclasses accept and forward. See `FasterRCNN` for their meaning."""
 
     max_size: int
     image_mean: Sequence[float] | None
@@ -163,49 +166,50 @@ class FasterRCNNOptions(TransformOptions, total=False):
 
 
 class FasterRCNN(GeneralizedRCNN):
-    """Faster R-CNN; `Detector.predict` and `Detector.losses` say what goes in and out.
+    """Faster R-CNN. See `Detector.predict` and `Detector.losses` for its inputs and outputs.
 
     Args:
         backbone: a network that turns images (N, 3, H, W) into a dict of feature maps of `backbone.out_channels`
             channels each, or into one such map.
-        num_classes: number of classes, with the background; None where `box_predictor` is given.
-        min_size: length in pixels that an image's shorter side is resized to, or several lengths, of which training
-            draws one for each image and inference takes the last.
-        max_size: greatest length in pixels of the longer side of a resized image.
+        num_classes: number of classes, including the background; None if `box_predictor` is given.
+        min_size: target length in pixels of an image's shorter side. Given several lengths, training picks one at
+            random per image, and inference uses the last.
+        max_size: maximum length in pixels of the longer side of a resized image.
         image_mean: mean of each channel, for images in [0, 1]; None for ImageNet's.
         image_std: standard deviation of each channel; None for ImageNet's.
-        rpn_anchor_generator: lays the anchors; None for one size and three aspect ratios on each of five feature maps.
-        rpn_head: turns the list of feature maps into logits and box codes of every anchor; None for an `RPNHead`.
-        rpn_pre_nms_top_n_train: greatest number of candidates of a feature map that enter non-maximum suppression, in
+        rpn_anchor_generator: generates the anchors; None for one size and three aspect ratios on each of five feature
+            maps.
+        rpn_head: turns the list of feature maps into logits and box deltas of every anchor; None for an `RPNHead`.
+        rpn_pre_nms_top_n_train: maximum number of candidates per feature map before non-maximum suppression (NMS), in
             training.
         rpn_pre_nms_top_n_test: the same number in inference.
-        rpn_post_nms_top_n_train: greatest number of proposals of an image, in training.
+        rpn_post_nms_top_n_train: maximum number of proposals per image after NMS, in training.
         rpn_post_nms_top_n_test: the same number in inference.
-        rpn_nms_thresh: overlap (IoU) above which the weaker of two candidates of a feature map goes.
-        rpn_fg_iou_thresh: overlap (IoU) with a true box from which on an anchor counts as an object in the loss.
-        rpn_bg_iou_thresh: overlap (IoU) below which an anchor counts as background in the loss.
-        rpn_batch_size_per_image: greatest number of anchors of an image that the loss is taken over.
-        rpn_positive_fraction: greatest share of objects among these.
-        rpn_score_thresh: least objectness of a proposal.
-        box_roi_pool: cuts a region for each proposal out of the feature maps; None for regions of 7 x 7 cells from the
+        rpn_nms_thresh: IoU threshold for NMS among the candidates of one feature map.
+        rpn_fg_iou_thresh: minimum IoU with a ground-truth box for an anchor to count as foreground in the loss.
+        rpn_bg_iou_thresh: IoU below which an anchor counts as background in the loss.
+        rpn_batch_size_per_image: maximum number of anchors per image that are sampled for the loss.
+        rpn_positive_fraction: maximum fraction of positives in that sample.
+        rpn_score_thresh: minimum objectness score of a proposal.
+        box_roi_pool: pools a region for each proposal from the feature maps; None for regions of 7 x 7 cells from the
             maps `0`, `1`, `2` and `3`.
-        box_head: turns regions (R, C, Q, Q) into values (R, D); None for a `TwoMLPHead` of 1024 values.
-        box_predictor: turns these into logits (R, num_classes) and box codes (R, num_classes * 4); None for a
-            `FastRCNNPredictor`.
+        box_head: turns regions (R, C, Q, Q) into features (R, D); None for a `TwoMLPHead` with 1024 features.
+        box_predictor: turns the head's output into logits (R, num_classes) and box deltas (R, num_classes * 4); None
+            for a `FastRCNNPredictor`.
         box_score_thresh: scores of detections must be above this.
-        box_nms_thresh: overlap (IoU) above which the weaker of two detections of one class goes.
-        box_detections_per_img: greatest number of detections of an image.
-        box_fg_iou_thresh: overlap (IoU) with a true box from which on a proposal counts as an object in the losses.
-        box_bg_iou_thresh: overlap (IoU) below which a proposal counts as background in the losses.
-        box_batch_size_per_image: greatest number of proposals of an image that the losses are taken over.
-        box_positive_fraction: greatest share of objects among these.
-        bbox_reg_weights: factors of the four values of a box code; None for (10, 10, 5, 5).
-        branches: branches of `RoIHeads` beside that for boxes; None for none.
-        options: `size_divisible`, to multiples of which in pixels a batch is padded, 32 if left out; `fixed_size`, the
-            height and width in pixels that every image gets in the place of `min_size` and `max_size`.
+        box_nms_thresh: IoU threshold for per-class non-maximum suppression (NMS).
+        box_detections_per_img: maximum number of detections per image.
+        box_fg_iou_thresh: minimum IoU with a ground-truth box for a proposal to count as foreground in the losses.
+        box_bg_iou_thresh: IoU below which a proposal counts as background in the losses.
+        box_batch_size_per_image: maximum number of proposals per image that are sampled for the losses.
+        box_positive_fraction: maximum fraction of positives in that sample.
+        bbox_reg_weights: weights of the box deltas (dx, dy, dw, dh); None for (10, 10, 5, 5).
+        branches: additional mask or keypoint branches for `RoIHeads`, if any.
+        options: `size_divisible` pads the batch to a multiple of this many pixels (default 32). `fixed_size` resizes
+            every image to this (height, width) in pixels, overriding `min_size` and `max_size`.
 
     Raises:
-        InvalidArgumentError: an option has another name; a threshold, fraction or score is outside [0, 1]; a number is
+        InvalidArgumentError: an option is unknown; a threshold, fraction or score is outside [0, 1]; a count or size is
             not a positive integer; both or neither of `num_classes` and `box_predictor` are given; or the backbone has
             no `out_channels`.
     """
@@ -286,12 +290,15 @@ class FasterRCNN(GeneralizedRCNN):
 
 
 def pyramid_roi_pool(output_size: int) -> MultiScaleRoIAlign:
-    """Return what cuts regions of `output_size` squared cells out of the maps `0`, `1`, `2` and `3` of a pyramid."""
+    """Return the default RoI pooler, which pools each box to `output_size` x `output_size` cells.
+
+    It reads the four finest levels of the feature pyramid, which are named "0" to "3".
+    """
     return MultiScaleRoIAlign(featmap_names=["0", "1", "2", "3"], output_size=output_size, sampling_ratio=2)
 
 
 def conv_heads(channels: int, rpn_anchor_generator: AnchorGenerator | None) -> dict[str, nn.Module]:
-    """Return the deeper heads of the second versions, under their options `rpn_head` and `box_head`.
+    """Return the deeper heads of the v2 models, as the keyword arguments `rpn_head` and `box_head`.
 
     Args:
         channels: channels of each feature map.
@@ -318,14 +325,14 @@ def fasterrcnn_resnet50_fpn(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> FasterRCNN:
-    """Build Faster R-CNN over ResNet-50 with a feature pyramid (41.8 M parameters).
+    """Build Faster R-CNN on ResNet-50 with a feature pyramid (41.8 M parameters).
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 91.
-        weights_backbone: weights of the ResNet alone: a member of `ResNet50_Weights`, the name of one, or None for
-            random ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the ResNet's five parts, counted from its last stage, are trained; 0 to
-            5, or None for 3. A ResNet without trained weights is trained whole.
+        num_classes: number of classes, including the background; the published weights have 91.
+        weights_backbone: pretrained backbone weights: a member of `ResNet50_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 5, or None for 3.
+            Without pretrained weights, all stages are trained.
         **kwargs: further options of `FasterRCNN`, such as `min_size`, `rpn_post_nms_top_n_test` and `box_score_thresh`.
     """
     backbone = resnet50_fpn(weights, weights_backbone, trainable_backbone_layers, progress=progress)
@@ -342,14 +349,14 @@ def fasterrcnn_resnet50_fpn_v2(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> FasterRCNN:
-    """Build Faster R-CNN over ResNet-50 with a feature pyramid, and deeper heads with batch norm (43.7 M parameters).
+    """Build Faster R-CNN on ResNet-50 with a feature pyramid, and deeper heads with batch norm (43.7 M parameters).
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 91.
-        weights_backbone: weights of the ResNet alone: a member of `ResNet50_Weights`, the name of one, or None for
-            random ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the ResNet's five parts, counted from its last stage, are trained; 0 to
-            5, or None for 3. A ResNet without trained weights is trained whole.
+        num_classes: number of classes, including the background; the published weights have 91.
+        weights_backbone: pretrained backbone weights: a member of `ResNet50_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 5, or None for 3.
+            Without pretrained weights, all stages are trained.
         **kwargs: further options of `FasterRCNN`, such as `min_size`, `rpn_post_nms_top_n_test` and `box_score_thresh`.
     """
     backbone = resnet50_fpn(
@@ -365,7 +372,7 @@ def fasterrcnn_resnet50_fpn_v2(
 
 
 def _mobilenet_defaults() -> dict[str, Any]:
-    """Return the options of `FasterRCNN` that its variants over MobileNetV3-Large set: the reference's values."""
+    """Return the default `FasterRCNN` options of the MobileNetV3-Large variants. The values match torchvision's."""
     anchors = AnchorGenerator(sizes=((32, 64, 128, 256, 512),) * 3, aspect_ratios=((0.5, 1.0, 2.0),) * 3)
     return {"rpn_anchor_generator": anchors, "rpn_score_thresh": 0.05}
 
@@ -380,16 +387,16 @@ def fasterrcnn_mobilenet_v3_large_fpn(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> FasterRCNN:
-    """Build Faster R-CNN over MobileNetV3-Large with a feature pyramid (19.4 M parameters).
+    """Build Faster R-CNN on MobileNetV3-Large with a feature pyramid (19.4 M parameters).
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 91.
-        weights_backbone: weights of the MobileNet alone: a member of `MobileNet_V3_Large_Weights`, the name of one, or
-            None for random ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the MobileNet's six parts, counted from the last, are trained; 0 to 6, or
-            None for 3. A MobileNet without trained weights is trained whole.
-        **kwargs: further options of `FasterRCNN`, such as `box_score_thresh`; `rpn_score_thresh` is 0.05 if left out,
-            and `rpn_anchor_generator` lays five sizes and three aspect ratios on each of the three maps.
+        num_classes: number of classes, including the background; the published weights have 91.
+        weights_backbone: pretrained backbone weights: a member of `MobileNet_V3_Large_Weights`, its name, or None for
+            random initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 6, or None for 3.
+            Without pretrained weights, all stages are trained.
+        **kwargs: further options of `FasterRCNN`, such as `box_score_thresh`; `rpn_score_thresh` defaults to 0.05, and
+            `rpn_anchor_generator` has five sizes and three aspect ratios on each of the three maps.
     """
     backbone = mobilenet_v3_large_fpn(weights, weights_backbone, trainable_backbone_layers, progress=progress)
     return FasterRCNN(backbone, num_classes, **_mobilenet_defaults() | kwargs)
@@ -405,20 +412,19 @@ def fasterrcnn_mobilenet_v3_large_320_fpn(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> FasterRCNN:
-    """Build Faster R-CNN over MobileNetV3-Large with a feature pyramid (19.4 M parameters), for small images.
+    """Build Faster R-CNN on MobileNetV3-Large with a feature pyramid (19.4 M parameters), for small images.
 
-    It takes less time than `fasterrcnn_mobilenet_v3_large_fpn`, since it looks at fewer pixels and makes fewer
-    proposals.
+    It is faster than `fasterrcnn_mobilenet_v3_large_fpn`, because it uses smaller inputs and fewer proposals.
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 91.
-        weights_backbone: weights of the MobileNet alone: a member of `MobileNet_V3_Large_Weights`, the name of one, or
-            None for random ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the MobileNet's six parts, counted from the last, are trained; 0 to 6, or
-            None for 3. A MobileNet without trained weights is trained whole.
-        **kwargs: further options of `FasterRCNN`, such as `box_score_thresh`; if left out, `min_size` is 320,
-            `max_size` 640, `rpn_pre_nms_top_n_test` and `rpn_post_nms_top_n_test` are 150, `rpn_score_thresh` is 0.05,
-            and `rpn_anchor_generator` lays five sizes and three aspect ratios on each of the three maps.
+        num_classes: number of classes, including the background; the published weights have 91.
+        weights_backbone: pretrained backbone weights: a member of `MobileNet_V3_Large_Weights`, its name, or None for
+            random initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 6, or None for 3.
+            Without pretrained weights, all stages are trained.
+        **kwargs: further options of `FasterRCNN`, such as `box_score_thresh`. By default, `min_size` is 320, `max_size`
+            640, `rpn_pre_nms_top_n_test` and `rpn_post_nms_top_n_test` are 150, `rpn_score_thresh` is 0.05, and
+            `rpn_anchor_generator` has five sizes and three aspect ratios on each of the three maps.
     """
     backbone = mobilenet_v3_large_fpn(weights, weights_backbone, trainable_backbone_layers, progress=progress)
     few = {"min_size": 320, "max_size": 640, "rpn_pre_nms_top_n_test": 150, "rpn_post_nms_top_n_test": 150}

@@ -1,4 +1,4 @@
-"""The common shape of the R-CNN family: proposals of a first stage, refined by heads over each of them."""
+"""The base class of the two-stage R-CNN detectors: a region proposal network followed by RoI heads."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ __all__ = ["GeneralizedRCNN"]
 
 
 class GeneralizedRCNN(Detector):
-    """A detector of two stages; `Detector.predict` and `Detector.losses` say what goes in and out.
+    """A two-stage detector. See `Detector.predict` and `Detector.losses` for its inputs and outputs.
 
     Args:
         backbone: a network that turns images (N, C, H, W) into a dict of feature maps, the finest first, or into one
             feature map.
-        rpn: the first stage, which proposes boxes; called as `RegionProposalNetwork` is.
-        roi_heads: the second stage, which classifies and refines them; called as `RoIHeads` is.
-        transform: makes batches of images, and brings detections back to the images' own coordinates.
+        rpn: the first stage, which proposes boxes. It has the call signature of `RegionProposalNetwork`.
+        roi_heads: the second stage, which classifies and refines them. It has the call signature of `RoIHeads`.
+        transform: batches the images, and maps detections back to the original image coordinates.
     """
 
     def __init__(
@@ -38,7 +38,8 @@ class GeneralizedRCNN(Detector):
         self, batch: ImageList, features: dict[str, Tensor], limits: Sequence[Limits] | None = None
     ) -> list[Detection]:
         proposals, _ = self.rpn(batch, features, None)
-        extra = () if limits is None else (limits,)  # a user's own heads need not take limits
+        # Pass `limits` only if it is set, because a user's own `roi_heads` module may not have that parameter.
+        extra = () if limits is None else (limits,)
         found: list[Detection] = self.roi_heads(features, proposals, batch.image_sizes, None, *extra)[0]
         return found
 

@@ -1,6 +1,6 @@
-"""Images of several sizes in one tensor.
+"""A padded batch of images of different sizes.
 
-Letters in shapes: N images, C channels, H and W pixels of the batch.
+Shape notation: N = images, C = channels, H and W = height and width in pixels of the batch.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ __all__ = ["ImageList"]
 
 @dataclass(frozen=True, slots=True)
 class ImageList:
-    """A batch of images of several sizes, each in the upper left corner of its part of one tensor.
+    """A batch of images of different sizes, padded on the right and at the bottom to fit one tensor.
 
     Attributes:
-        tensors: float (N, C, H, W), normalised; zero to the right of each image and below it.
-        image_sizes: height and width in pixels of each image, without the zeros.
+        tensors: float (N, C, H, W), normalized and zero-padded.
+        image_sizes: height and width in pixels of each image, without the padding.
     """
 
     tensors: Tensor
@@ -27,7 +27,7 @@ class ImageList:
 
     @property
     def size(self) -> tuple[int, int]:
-        """The height and width of the batch in pixels, with the zeros around the images."""
+        """The height and width of the batch in pixels, including the padding."""
         return self.tensors.shape[-2], self.tensors.shape[-1]
 
     def to(self, device: torch.device) -> ImageList:

@@ -2,8 +2,9 @@
 
 Source: He et al., "Mask R-CNN", arXiv:1703.06870, section 5.
 
-Letters in shapes: N images or objects of an image, C channels, H and W pixels, R regions of all images, Q rows and
-columns of a pooled region, D channels of a region, M rows and columns of a heatmap, K keypoints of an object.
+Shape notation: N = images or objects of an image, C = channels, H and W = height and width in pixels, R = regions of
+all images, Q = height and width of a pooled region, D = channels of a region, M = height and width of a heatmap,
+K = keypoints of an object.
 """
 
 from __future__ import annotations
@@ -35,15 +36,15 @@ __all__ = [
 ]
 
 _MIN_SIZES = (640, 672, 704, 736, 768, 800)
-"""Lengths in pixels of images' shorter side: arXiv:1703.06870, section 5, draws from 640 to 800 in training."""
+"""Default sizes of an image's shorter side. Training samples from 640 to 800 pixels (arXiv:1703.06870, section 5)."""
 
 
 class KeypointRCNNHeads(nn.Sequential):
-    """3 x 3 convolutions with ReLU over pooled regions: (R, in_channels, Q, Q) to (R, layers[-1], Q, Q).
+    """A stack of 3 x 3 convolutions with ReLU over pooled regions, which keeps their height and width.
 
     Args:
         in_channels: channels of a pooled region.
-        layers: channels that come out of each convolution.
+        layers: output channels of each convolution.
     """
 
     def __init__(self, in_channels: int, layers: Sequence[int]) -> None:
@@ -57,7 +58,7 @@ class KeypointRCNNHeads(nn.Sequential):
 
 
 class KeypointRCNNPredictor(nn.Module):
-    """Upsampling by four to a heatmap of each keypoint.
+    """Predicts one heatmap per keypoint, at four times the resolution of its input.
 
     Args:
         in_channels: channels of a region.
@@ -70,7 +71,7 @@ class KeypointRCNNPredictor(nn.Module):
         _init_conv(self.kps_score_lowres)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Turn regions (R, in_channels, Q, Q) into logits (R, num_keypoints, 4 * Q, 4 * Q)."""
+        """Turn region features (regions, in_channels, H, W) into heatmap logits (regions, num_keypoints, 4H, 4W)."""
         return F.interpolate(self.kps_score_lowres(x), scale_factor=2.0, mode="bilinear", align_corners=False)
 
 
@@ -80,26 +81,26 @@ def _init_conv(layer: nn.Conv2d | nn.ConvTranspose2d) -> None:
 
 
 class KeypointRCNN(FasterRCNN):
-    """Keypoint R-CNN; `Detector.predict` and `Detector.losses` say what goes in and out.
+    """Keypoint R-CNN. See `Detector.predict` and `Detector.losses` for its inputs and outputs.
 
     Args:
         backbone: a network that turns images (N, 3, H, W) into a dict of feature maps of `backbone.out_channels`
             channels each, or into one such map.
-        num_classes: number of classes, with the background; None where `box_predictor` is given.
-        min_size: length in pixels that an image's shorter side is resized to, or several lengths, of which training
-            draws one for each image and inference takes the last; None for six lengths from 640 to 800.
-        keypoint_roi_pool: cuts a region for each detection out of the feature maps; None for regions of 14 x 14 cells
+        num_classes: number of classes, including the background; None if `box_predictor` is given.
+        min_size: target length in pixels of an image's shorter side. Given several lengths, training picks one at
+            random per image, and inference uses the last; None for six lengths from 640 to 800.
+        keypoint_roi_pool: pools a region for each detection from the feature maps; None for regions of 14 x 14 cells
             from the maps `0`, `1`, `2` and `3`.
         keypoint_head: turns regions (R, C, Q, Q) into (R, D, Q, Q); None for eight convolutions of 512 channels.
-        keypoint_predictor: turns these into heatmaps (R, K, M, M); None for a `KeypointRCNNPredictor`, whose heatmaps
-            are of four times the cells.
-        num_keypoints: number of keypoints of an object; None for 17, and where `keypoint_predictor` is given.
-        options: all other options of `FasterRCNN`, which documents them, by name.
+        keypoint_predictor: turns the head's output into heatmaps (R, K, M, M); None for a `KeypointRCNNPredictor`, for
+            which M = 4 * Q.
+        num_keypoints: number of keypoints per object; None for 17. Must be None if `keypoint_predictor` is given.
+        options: any other keyword arguments of `FasterRCNN`.
 
     Raises:
-        InvalidArgumentError: an option has another name; a threshold, fraction or score is outside [0, 1]; a number is
-            not a positive integer; both or neither of `num_classes` and `box_predictor` are given; both of
-            `num_keypoints` and `keypoint_predictor` are; or the backbone has no `out_channels`.
+        InvalidArgumentError: an option is unknown; a threshold, fraction or score is outside [0, 1]; a count or size is
+            not a positive integer; both or neither of `num_classes` and `box_predictor` are given; both `num_keypoints`
+            and `keypoint_predictor` are given; or the backbone has no `out_channels`.
     """
 
     def __init__(
@@ -118,7 +119,7 @@ class KeypointRCNN(FasterRCNN):
             raise InvalidArgumentError(
                 f"num_keypoints must be None when keypoint_predictor is given, got {num_keypoints!r}"
             )
-        # Made before the heads of `FasterRCNN`, because the reference draws random weights in this order.
+        # Create these before the `FasterRCNN` heads, as torchvision does, so that a seed gives the same weights.
         if keypoint_head is None:
             keypoint_head = KeypointRCNNHeads(out_channels(backbone), (512,) * 8)
         if keypoint_predictor is None:
@@ -153,15 +154,15 @@ def keypointrcnn_resnet50_fpn(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> KeypointRCNN:
-    """Build Keypoint R-CNN over ResNet-50 with a feature pyramid (59.2 M parameters).
+    """Build Keypoint R-CNN on ResNet-50 with a feature pyramid (59.2 M parameters).
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 2.
+        num_classes: number of classes, including the background; the published weights have 2.
         num_keypoints: number of keypoints of an object; None for 17, which the published weights have.
-        weights_backbone: weights of the ResNet alone: a member of `ResNet50_Weights`, the name of one, or None for
-            random ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the ResNet's five parts, counted from its last stage, are trained; 0 to
-            5, or None for 3. A ResNet without trained weights is trained whole.
+        weights_backbone: pretrained backbone weights: a member of `ResNet50_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 5, or None for 3.
+            Without pretrained weights, all stages are trained.
         **kwargs: further options of `KeypointRCNN` and `FasterRCNN`, such as `min_size` and `box_score_thresh`.
     """
     backbone = resnet50_fpn(weights, weights_backbone, trainable_backbone_layers, progress=progress)

@@ -1,10 +1,10 @@
 """Mask R-CNN with a feature pyramid: Faster R-CNN with a branch that segments each detection.
 
-Source: He et al., "Mask R-CNN", arXiv:1703.06870. The second version: Li et al., "Benchmarking Detection Transfer
+Source: He et al., "Mask R-CNN", arXiv:1703.06870. For the v2 model: Li et al., "Benchmarking Detection Transfer
 Learning with Vision Transformers", arXiv:2111.11429.
 
-Letters in shapes: N images or objects of an image, C channels, H and W pixels, R regions of all images, Q rows and
-columns of a pooled region, D channels of a region, M rows and columns of a mask.
+Shape notation: N = images or objects of an image, C = channels, H and W = height and width in pixels, R = regions of
+all images, Q = height and width of a pooled region, D = channels of a region, M = height and width of a mask.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ __all__ = [
 
 
 class MaskRCNNHeads(nn.Sequential):
-    """Convolutions over pooled regions: (R, in_channels, Q, Q) to (R, layers[-1], Q, Q).
+    """A stack of convolutions over pooled regions, which keeps their height and width.
 
     Args:
         in_channels: channels of a pooled region.
-        layers: channels that come out of each convolution.
+        layers: output channels of each convolution.
         dilation: dilation of each convolution.
-        norm_layer: makes the layer after each convolution from its number of channels; None for no such layer.
+        norm_layer: normalization layer factory, called with the number of channels; None for no normalization.
     """
 
     def __init__(
@@ -71,12 +71,12 @@ class MaskRCNNHeads(nn.Sequential):
 
 
 class MaskRCNNPredictor(nn.Sequential):
-    """Upsampling by two, then a mask of each class: (R, in_channels, Q, Q) to logits (R, num_classes, 2 * Q, 2 * Q).
+    """Predicts one mask per class: features (regions, in_channels, H, W) to logits (regions, num_classes, 2H, 2W).
 
     Args:
         in_channels: channels of a region.
         dim_reduced: channels between the two layers.
-        num_classes: number of classes, with the background.
+        num_classes: number of classes, including the background.
     """
 
     def __init__(self, in_channels: int, dim_reduced: int, num_classes: int) -> None:
@@ -89,23 +89,24 @@ class MaskRCNNPredictor(nn.Sequential):
 
 
 class MaskRCNN(FasterRCNN):
-    """Mask R-CNN; `Detector.predict` and `Detector.losses` say what goes in and out.
+    """Mask R-CNN. See `Detector.predict` and `Detector.losses` for its inputs and outputs.
 
     Args:
         backbone: a network that turns images (N, 3, H, W) into a dict of feature maps of `backbone.out_channels`
             channels each, or into one such map.
-        num_classes: number of classes, with the background; None where `box_predictor` and `mask_predictor` are given.
-        min_size: length in pixels that an image's shorter side is resized to, or several lengths, of which training
-            draws one for each image and inference takes the last.
-        mask_roi_pool: cuts a region for each detection out of the feature maps; None for regions of 14 x 14 cells from
+        num_classes: number of classes, including the background; None if `box_predictor` and `mask_predictor` are
+            given.
+        min_size: target length in pixels of an image's shorter side. Given several lengths, training picks one at
+            random per image, and inference uses the last.
+        mask_roi_pool: pools a region for each detection from the feature maps; None for regions of 14 x 14 cells from
             the maps `0`, `1`, `2` and `3`.
         mask_head: turns regions (R, C, Q, Q) into (R, D, Q, Q); None for four convolutions of 256 channels.
-        mask_predictor: turns these into mask logits (R, num_classes, M, M); None for a `MaskRCNNPredictor`, whose masks
-            are of twice the cells.
-        options: all other options of `FasterRCNN`, which documents them, by name.
+        mask_predictor: turns the head's output into mask logits (R, num_classes, M, M); None for a `MaskRCNNPredictor`,
+            for which M = 2 * Q.
+        options: any other keyword arguments of `FasterRCNN`.
 
     Raises:
-        InvalidArgumentError: an option has another name; a threshold, fraction or score is outside [0, 1]; a number is
+        InvalidArgumentError: an option is unknown; a threshold, fraction or score is outside [0, 1]; a count or size is
             not a positive integer; both or neither of `num_classes` and a predictor are given; or the backbone has no
             `out_channels`.
     """
@@ -122,7 +123,7 @@ class MaskRCNN(FasterRCNN):
         **options: Unpack[FasterRCNNOptions],
     ) -> None:
         check_classes(num_classes, "mask_predictor", mask_predictor)
-        # Made before the heads of `FasterRCNN`, because the reference draws random weights in this order.
+        # Create these before the `FasterRCNN` heads, as torchvision does, so that a seed gives the same weights.
         if mask_head is None:
             mask_head = MaskRCNNHeads(out_channels(backbone), (256, 256, 256, 256), 1)
         if mask_predictor is None:
@@ -153,14 +154,14 @@ def maskrcnn_resnet50_fpn(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> MaskRCNN:
-    """Build Mask R-CNN over ResNet-50 with a feature pyramid (44.5 M parameters).
+    """Build Mask R-CNN on ResNet-50 with a feature pyramid (44.5 M parameters).
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 91.
-        weights_backbone: weights of the ResNet alone: a member of `ResNet50_Weights`, the name of one, or None for
-            random ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the ResNet's five parts, counted from its last stage, are trained; 0 to
-            5, or None for 3. A ResNet without trained weights is trained whole.
+        num_classes: number of classes, including the background; the published weights have 91.
+        weights_backbone: pretrained backbone weights: a member of `ResNet50_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 5, or None for 3.
+            Without pretrained weights, all stages are trained.
         **kwargs: further options of `MaskRCNN` and `FasterRCNN`, such as `min_size`, `box_score_thresh` and
             `mask_predictor`.
     """
@@ -178,14 +179,14 @@ def maskrcnn_resnet50_fpn_v2(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> MaskRCNN:
-    """Build Mask R-CNN over ResNet-50 with a feature pyramid, and deeper heads with batch norm (46.4 M parameters).
+    """Build Mask R-CNN on ResNet-50 with a feature pyramid, and deeper heads with batch norm (46.4 M parameters).
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 91.
-        weights_backbone: weights of the ResNet alone: a member of `ResNet50_Weights`, the name of one, or None for
-            random ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the ResNet's five parts, counted from its last stage, are trained; 0 to
-            5, or None for 3. A ResNet without trained weights is trained whole.
+        num_classes: number of classes, including the background; the published weights have 91.
+        weights_backbone: pretrained backbone weights: a member of `ResNet50_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 5, or None for 3.
+            Without pretrained weights, all stages are trained.
         **kwargs: further options of `MaskRCNN` and `FasterRCNN`, such as `min_size`, `box_score_thresh` and
             `mask_predictor`.
     """

@@ -1,10 +1,10 @@
-"""The second stage of the R-CNN family: classes, refined boxes, masks and keypoints of each proposal.
+"""The second stage of the R-CNN detectors, which predicts a class, box, mask and keypoints for each proposal.
 
 Sources: Girshick, "Fast R-CNN", arXiv:1504.08083; He et al., "Mask R-CNN", arXiv:1703.06870.
 
-Letters in shapes: N images or objects of an image, C channels, H and W cells of a feature map, P proposals of an image,
-R regions of all images, Q rows and columns of a pooled region, D values of a region, S sampled proposals of an image, M
-rows and columns of a mask or heatmap, K keypoints of an object.
+Shape notation: N = images or objects of an image, C = channels, H and W = height and width of a feature map,
+P = proposals of an image, R = regions of all images, Q = height and width of a pooled region, D = features per region,
+S = sampled proposals of an image, M = height and width of a mask or heatmap, K = keypoints of an object.
 """
 
 from __future__ import annotations
@@ -38,10 +38,13 @@ from zoofleet.models.ops import box_iou
 __all__ = ["Branches", "RoIHeads"]
 
 _MIN_SIDE = 1e-2
-"""Least length in pixels of a detection's sides: removes what clipping leaves nothing of. The reference's value."""
+"""Minimum width and height of a detection in pixels, as in torchvision. Drops boxes that are empty after clipping."""
 
 _BOX_WEIGHTS = (10.0, 10.0, 5.0, 5.0)
-"""Factors of the box codes: 1 over the deviations 0.1 and 0.2 by which Faster R-CNN's published code divides them."""
+"""The default factors by which the box regression targets (dx, dy, dw, dh) are multiplied.
+
+Faster R-CNN's published code equivalently divides them by the standard deviations (0.1, 0.1, 0.2, 0.2).
+"""
 
 Sizes = Sequence[tuple[int, int]]
 Features = dict[str, Tensor]
@@ -51,12 +54,12 @@ class Branches(TypedDict, total=False):
     """The arguments of `RoIHeads` that add a branch for masks, one for keypoints, or both.
 
     Attributes:
-        mask_roi_pool: pools the regions that masks are found in.
+        mask_roi_pool: pools the input regions of the mask head.
         mask_head: turns pooled regions (R, C, Q, Q) into (R, D, Q, Q).
-        mask_predictor: turns these into mask logits (R, classes, M, M).
-        keypoint_roi_pool: pools the regions that keypoints are found in.
+        mask_predictor: turns the head's output into mask logits (R, classes, M, M).
+        keypoint_roi_pool: pools the input regions of the keypoint head.
         keypoint_head: turns pooled regions (R, C, Q, Q) into (R, D, Q, Q).
-        keypoint_predictor: turns these into heatmaps (R, K, M, M).
+        keypoint_predictor: turns the head's output into heatmaps (R, K, M, M).
     """
 
     mask_roi_pool: nn.Module
@@ -69,12 +72,12 @@ class Branches(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class _Samples:
-    """Proposals of an image that were drawn for the losses.
+    """The proposals of one image that were sampled for the losses.
 
     Attributes:
-        boxes: float xyxy (S, 4) in pixels of the batch.
+        boxes: float xyxy (S, 4) in pixels of the resized image.
         labels: int64 (S,); 0 is background.
-        truths: int64 (S,), the index of the true box of each, which means nothing where it is background.
+        truths: int64 (S,), the index of each proposal's ground-truth box. Meaningless for background proposals.
     """
 
     boxes: Tensor
@@ -82,35 +85,35 @@ class _Samples:
     truths: Tensor
 
     def objects(self) -> _Samples:
-        """Return those that are not background."""
+        """Return only the foreground samples."""
         keep = self.labels > 0
         return _Samples(self.boxes[keep], self.labels[keep], self.truths[keep])
 
 
 class RoIHeads(nn.Module):
-    """Heads over regions of interest, with branches for masks and keypoints where these are given.
+    """The box head for regions of interest (RoIs), with optional mask and keypoint branches.
 
     Args:
-        box_roi_pool: cuts regions (R, C, Q, Q) for the boxes out of the feature maps; called as `MultiScaleRoIAlign`.
-        box_head: turns pooled regions (R, C, Q, Q) into values (R, D).
-        box_predictor: turns these into logits (R, classes) and box codes (R, classes * 4).
-        fg_iou_thresh: overlap (IoU) with a true box from which on a proposal counts as an object in the losses.
-        bg_iou_thresh: overlap (IoU) below which a proposal counts as background in the losses.
-        batch_size_per_image: greatest number of proposals of an image that the losses are taken over.
-        positive_fraction: greatest share of objects among these, in [0, 1].
-        bbox_reg_weights: factors of the four values of a box code; None for (10, 10, 5, 5).
+        box_roi_pool: pools a region (R, C, Q, Q) for each box. It has the call signature of `MultiScaleRoIAlign`.
+        box_head: turns pooled regions (R, C, Q, Q) into features (R, D).
+        box_predictor: turns the head's output into logits (R, classes) and box deltas (R, classes * 4).
+        fg_iou_thresh: minimum IoU with a ground-truth box for a proposal to count as foreground in the losses.
+        bg_iou_thresh: IoU below which a proposal counts as background in the losses.
+        batch_size_per_image: maximum number of proposals per image that are sampled for the losses.
+        positive_fraction: maximum fraction of positives in that sample, in [0, 1].
+        bbox_reg_weights: weights of the box deltas (dx, dy, dw, dh); None for (10, 10, 5, 5).
         score_thresh: scores of detections must be above this, in [0, 1].
-        nms_thresh: overlap (IoU) above which the weaker of two detections of one class goes.
-        detections_per_img: greatest number of detections of an image.
-        mask_roi_pool: pools the regions that masks are found in; None for no masks.
+        nms_thresh: IoU threshold for per-class non-maximum suppression (NMS).
+        detections_per_img: maximum number of detections per image.
+        mask_roi_pool: pools the input regions of the mask head; None for no masks.
         mask_head: turns pooled regions (R, C, Q, Q) into (R, D, Q, Q); None for no masks.
-        mask_predictor: turns these into mask logits (R, classes, M, M); None for no masks.
-        keypoint_roi_pool: pools the regions that keypoints are found in; None for no keypoints.
+        mask_predictor: turns the head's output into mask logits (R, classes, M, M); None for no masks.
+        keypoint_roi_pool: pools the input regions of the keypoint head; None for no keypoints.
         keypoint_head: turns pooled regions (R, C, Q, Q) into (R, D, Q, Q); None for no keypoints.
-        keypoint_predictor: turns these into heatmaps (R, K, M, M); None for no keypoints.
+        keypoint_predictor: turns the head's output into heatmaps (R, K, M, M); None for no keypoints.
 
     Raises:
-        InvalidArgumentError: a fraction or threshold is outside [0, 1], or a number is not a positive integer.
+        InvalidArgumentError: a fraction or threshold is outside [0, 1], or a count or size is not a positive integer.
     """
 
     def __init__(
@@ -153,7 +156,8 @@ class RoIHeads(nn.Module):
         self.score_thresh = score_thresh
         self.nms_thresh = nms_thresh
         self.detections_per_img = detections_per_img
-        # None stands for a branch that is not there: nothing calls it then.
+        # The mask and keypoint modules are None if the model lacks that branch. They are typed as Any so that calls,
+        # which are guarded by `has_mask` and `has_keypoint`, pass type checking.
         self.mask_roi_pool: Any = mask_roi_pool
         self.mask_head: Any = mask_head
         self.mask_predictor: Any = mask_predictor
@@ -177,18 +181,18 @@ class RoIHeads(nn.Module):
         targets: Sequence[Target] | None = None,
         limits: Sequence[Limits] | None = None,
     ) -> tuple[list[Detection], dict[str, Tensor]]:
-        """Return what `losses` computes where there are targets, and what `detect` finds where there are none.
+        """Run `losses` if targets are given, and `detect` otherwise.
 
         Args:
             features: feature maps (N, C, H, W) by name.
-            proposals: float xyxy (P, 4) in pixels of the batch for each image.
-            image_shapes: height and width in pixels of each image within the batch.
-            targets: what is to be found in each image, in coordinates of the batch; None in inference.
-            limits: as `detect` takes them.
+            proposals: float xyxy (P, 4) for each image, in pixels of the resized image.
+            image_shapes: height and width in pixels of each resized image, without padding.
+            targets: the ground truth of each image, in the coordinates of the resized image; None in inference.
+            limits: see `detect`.
 
         Returns:
-            detections: a dict for each image; no dicts where there are targets.
-            losses: scalars by name; empty where there are no targets.
+            detections: a dict for each image; an empty list if targets are given.
+            losses: scalars by name; empty if no targets are given.
         """
         if targets is None:
             return self.detect(features, proposals, image_shapes, limits), {}
@@ -205,14 +209,14 @@ class RoIHeads(nn.Module):
 
         Args:
             features: feature maps (N, C, H, W) by name.
-            proposals: float xyxy (P, 4) in pixels of the batch for each image.
-            sizes: height and width in pixels of each image within the batch.
-            limits: which of its detections each image needs, so that masks and keypoints are computed for these alone;
-                None for all.
+            proposals: float xyxy (P, 4) for each image, in pixels of the resized image.
+            sizes: height and width in pixels of each resized image, without padding.
+            limits: filters for the detections of each image, applied before masks and keypoints are computed; None
+                keeps all.
 
         Returns:
-            A dict for each image, of what `Detector.predict` documents, but in coordinates of the batch and with masks
-            (N, 1, M, M) over their boxes.
+            A dict for each image, as in `Detector.predict`, but in the coordinates of the resized image and with
+            box-relative masks (N, 1, M, M).
         """
         logits, codes = self._classify(features, proposals, sizes)
         found = within(self._choose(logits.softmax(dim=-1), codes, proposals, sizes, limits), limits)
@@ -232,21 +236,21 @@ class RoIHeads(nn.Module):
     def losses(
         self, features: Features, proposals: Sequence[Tensor], sizes: Sizes, targets: Sequence[Target]
     ) -> dict[str, Tensor]:
-        """Compute the losses over some of the proposals and true boxes, which are drawn at random.
+        """Compute the losses on a random sample of the proposals and ground-truth boxes.
 
         Args:
             features: feature maps (N, C, H, W) by name.
-            proposals: float xyxy (P, 4) in pixels of the batch for each image.
-            sizes: height and width in pixels of each image within the batch.
-            targets: a dict for each image, of what `Detector.losses` documents, but in coordinates of the batch.
+            proposals: float xyxy (P, 4) for each image, in pixels of the resized image.
+            sizes: height and width in pixels of each resized image, without padding.
+            targets: a dict for each image, as in `Detector.losses`, but in the coordinates of the resized image.
 
         Returns:
-            Scalars under `loss_classifier` and `loss_box_reg`, and under `loss_mask` and `loss_keypoint` where there
-            are these branches.
+            The scalars `loss_classifier` and `loss_box_reg`, plus `loss_mask` and `loss_keypoint` if those branches
+            exist.
 
         Raises:
-            InvalidArgumentError: there is a label that the predictor has no class for, or objects do not have as many
-                keypoints as there are heatmaps.
+            InvalidArgumentError: a label is out of range, or the number of keypoints per object differs from the number
+                of heatmaps.
         """
         samples = [self._sample(p, t) for p, t in zip(proposals, targets, strict=True)]
         logits, codes = self._classify(features, [s.boxes for s in samples], sizes)
@@ -268,19 +272,20 @@ class RoIHeads(nn.Module):
         return losses
 
     def _classify(self, features: Features, boxes: Sequence[Tensor], sizes: Sizes) -> tuple[Tensor, Tensor]:
-        """Return logits (R, classes) and box codes (R, classes, 4) of the boxes of all images."""
+        """Run the box head on all images' boxes. Return logits (boxes, classes) and deltas (boxes, classes, 4)."""
         pooled = self.box_roi_pool(features, list(boxes), list(sizes))
         logits, codes = self.box_predictor(self.box_head(pooled))
-        return at_least_float32(logits), codes.reshape(len(codes), codes.shape[1] // 4, 4)  # (R, classes, 4)
+        # Reshape the box deltas from (boxes, classes * 4) to (boxes, classes, 4).
+        return at_least_float32(logits), codes.reshape(len(codes), codes.shape[1] // 4, 4)
 
     def _masks(self, features: Features, boxes: Sequence[Tensor], sizes: Sizes) -> Tensor:
-        """Return mask logits (R, classes, M, M) of the boxes of all images."""
+        """Run the mask branch on the boxes of all images. Return logits (boxes, classes, mask height, mask width)."""
         pooled = self.mask_roi_pool(features, list(boxes), list(sizes))
         logits: Tensor = self.mask_predictor(self.mask_head(pooled))
         return logits
 
     def _heatmaps(self, features: Features, boxes: Sequence[Tensor], sizes: Sizes) -> Tensor:
-        """Return heatmaps, logits (R, K, M, M), of the boxes of all images."""
+        """Run the keypoint branch on all images' boxes. Return heatmap logits (boxes, keypoints, height, width)."""
         pooled = self.keypoint_roi_pool(features, list(boxes), list(sizes))
         logits: Tensor = self.keypoint_predictor(self.keypoint_head(pooled))
         return logits
@@ -293,10 +298,15 @@ class RoIHeads(nn.Module):
         sizes: Sizes,
         limits: Sequence[Limits] | None = None,
     ) -> list[Detection]:
-        """Return the best of the boxes that codes (R, classes, 4) make of proposals, by their scores (R, classes)."""
-        image = torch.cat([torch.full_like(p[:, 0], i, dtype=torch.int64) for i, p in enumerate(proposals)])  # (R,)
+        """Turn the box head's predictions into each image's detections, by score thresholding and per-class NMS.
+
+        `scores` is (proposals, classes) and `codes` holds the box deltas (proposals, classes, 4), for the concatenated
+        proposals of all images.
+        """
+        # The index of the image that each proposal belongs to.
+        image = torch.cat([torch.full_like(p[:, 0], i, dtype=torch.int64) for i, p in enumerate(proposals)])
         region, label = torch.where(of_wanted_labels(scores, limits, image)[:, 1:] > self.score_thresh)
-        label = label + 1  # 0 is background
+        label = label + 1  # Restore the class index, since the background column 0 was sliced off above.
         boxes = self.box_coder.decode(codes[region, label], torch.cat(list(proposals))[region])
         return choose(
             Candidates(boxes, scores[region, label], label, image[region]),
@@ -307,10 +317,15 @@ class RoIHeads(nn.Module):
         )
 
     def _sample(self, proposals: Tensor, target: Target) -> _Samples:
-        """Draw from the proposals and true boxes of one image: an untrained network proposes no objects itself."""
+        """Label one image's proposals by their IoU with the ground truth, and draw a random sample for the losses.
+
+        The ground-truth boxes are added to the proposals, so that there are positive examples even while the region
+        proposal network is untrained.
+        """
         boxes = torch.cat((proposals, target["boxes"]))
         matches = match(box_iou(target["boxes"], boxes), self.bg_iou_thresh, self.fg_iou_thresh)
-        # Background (-1) gets label 0; what is between (-2) gets -1, so that it is never drawn.
+        # `matches` holds a ground-truth box index, -1 for background, or -2 to ignore the proposal. Adding 1 turns the
+        # last two into the labels 0 (background) and -1 (never sampled). Matched proposals get their box's class.
         labels = torch.where(matches >= 0, 0, matches + 1)
         labels[matches >= 0] = target["labels"][matches[matches >= 0]]
         positive, negative = sample(labels, self.batch_size_per_image, self.positive_fraction)
@@ -320,7 +335,10 @@ class RoIHeads(nn.Module):
     def _box_losses(
         self, logits: Tensor, codes: Tensor, samples: Sequence[_Samples], targets: Sequence[Target]
     ) -> dict[str, Tensor]:
-        """Return the losses of classes and boxes, by logits (R, classes) and codes (R, classes, 4) of the samples."""
+        """Return the classification loss of all sampled proposals, and the box regression loss of the foreground ones.
+
+        `logits` is (samples, classes), and `codes` holds the predicted box deltas (samples, classes, 4).
+        """
         labels = torch.cat([s.labels for s in samples])
         objects = [s.objects() for s in samples]
         wanted = [self.box_coder.encode(t["boxes"][s.truths], s.boxes) for s, t in zip(objects, targets, strict=True)]

@@ -1,9 +1,9 @@
-"""The region proposal network over the maps of a feature pyramid.
+"""The region proposal network (RPN), which runs on the maps of a feature pyramid.
 
 Source: Ren et al., "Faster R-CNN", arXiv:1506.01497, section 3.1.
 
-Letters in shapes: N images, C channels, H and W cells of a feature map, K anchors at each cell, A anchors of all maps,
-T best anchors of all maps, G true boxes of an image, P proposals of an image.
+Shape notation: N = images, C = channels, H and W = height and width of a feature map, K = anchors at each cell,
+A = anchors of all maps, T = best anchors of all maps, G = ground-truth boxes of an image, P = proposals of an image.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from zoofleet.models.ops import box_iou
 __all__ = ["AnchorGenerator", "RPNHead", "RegionProposalNetwork"]
 
 _MIN_SIDE = 1e-3
-"""Least length in pixels of a proposal's sides: removes what clipping leaves nothing of. The reference's value."""
+"""Minimum width and height of a proposal in pixels, as in torchvision. Drops boxes that are empty after clipping."""
 
 
 class RPNHead(nn.Module):
-    """Computes objectness and box codes of every anchor, by convolutions that all feature maps share.
+    """Computes objectness and box deltas of every anchor, with convolutions that all feature maps share.
 
     Args:
         in_channels: channels of each map.
@@ -56,7 +56,10 @@ class RPNHead(nn.Module):
         normal_init(self)
 
     def forward(self, maps: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
-        """Turn feature maps (N, C, H, W) into logits (N, K, H, W) and box codes (N, K * 4, H, W) of each."""
+        """Return a list of objectness logits and a list of box deltas, each with one tensor per feature map.
+
+        A map (N, C, H, W) with K anchors per position gives logits (N, K, H, W) and deltas (N, K * 4, H, W).
+        """
         hidden = [self.conv(x) for x in maps]
         return [self.cls_logits(x) for x in hidden], [self.bbox_pred(x) for x in hidden]
 
@@ -65,21 +68,21 @@ class RegionProposalNetwork(nn.Module):
     """Proposes boxes that may hold an object of any class.
 
     Args:
-        anchor_generator: lays the anchors over the feature maps.
-        head: turns the list of feature maps (N, C, H, W) into logits of objectness (N, K, H, W) and box codes
-            (N, K * 4, H, W) of each, as `RPNHead` does.
-        fg_iou_thresh: overlap (IoU) with a true box from which on an anchor counts as an object in the loss.
-        bg_iou_thresh: overlap (IoU) below which an anchor counts as background in the loss.
-        batch_size_per_image: greatest number of anchors of an image that the loss is taken over.
-        positive_fraction: greatest share of objects among these, in [0, 1].
-        pre_nms_top_n: greatest number of candidates of a feature map that enter non-maximum suppression, under
+        anchor_generator: generates the anchors for the feature maps.
+        head: turns the list of feature maps (N, C, H, W) into logits of objectness (N, K, H, W) and box deltas
+            (N, K * 4, H, W) per map, as `RPNHead` does.
+        fg_iou_thresh: minimum IoU with a ground-truth box for an anchor to count as foreground in the loss.
+        bg_iou_thresh: IoU below which an anchor counts as background in the loss.
+        batch_size_per_image: maximum number of anchors per image that are sampled for the loss.
+        positive_fraction: maximum fraction of positives in that sample, in [0, 1].
+        pre_nms_top_n: maximum number of candidates per feature map before non-maximum suppression (NMS), with the keys
             `training` and `testing`.
-        post_nms_top_n: greatest number of proposals of an image, under `training` and `testing`.
-        nms_thresh: overlap (IoU) above which the weaker of two candidates of a feature map goes.
-        score_thresh: least objectness of a proposal, in [0, 1].
+        post_nms_top_n: maximum number of proposals per image, with the keys `training` and `testing`.
+        nms_thresh: IoU threshold for NMS among the candidates of one feature map.
+        score_thresh: minimum objectness score of a proposal, in [0, 1].
 
     Raises:
-        InvalidArgumentError: a fraction or threshold is outside [0, 1], or a number is not a positive integer.
+        InvalidArgumentError: a fraction or threshold is outside [0, 1], or a count or size is not a positive integer.
     """
 
     def __init__(
@@ -121,26 +124,26 @@ class RegionProposalNetwork(nn.Module):
     def forward(
         self, images: ImageList, features: dict[str, Tensor], targets: Sequence[Target] | None = None
     ) -> tuple[list[Tensor], dict[str, Tensor]]:
-        """Propose boxes, and compute losses where there are targets.
+        """Propose boxes, and compute losses if targets are given.
 
         Args:
             images: the batch that the feature maps were computed from.
             features: feature maps (N, C, H, W) by name.
-            targets: a dict for each image with its true `boxes`, float xyxy (G, 4) in pixels of the batch; None in
-                inference.
+            targets: a dict for each image with its ground-truth `boxes`, float xyxy (G, 4) in pixels of the resized
+                image; None in inference.
 
         Returns:
-            proposals: float xyxy (P, 4) in pixels of the batch for each image, by descending objectness.
-            losses: scalars under `loss_objectness` and `loss_rpn_box_reg`; empty in inference.
+            proposals: float xyxy (P, 4) for each image, in pixels of the resized image, by descending objectness.
+            losses: the scalars `loss_objectness` and `loss_rpn_box_reg`; empty in inference.
         """
         maps = list(features.values())
         logit_maps, code_maps = self.head(maps)
         anchors = self.anchor_generator(images, maps)[0]
         rows = [by_anchor(x, 1)[:, :, 0] for x in logit_maps]
         counts = [x.shape[1] for x in rows]
-        logits = at_least_float32(torch.cat(rows, dim=1))  # (N, A)
-        codes = torch.cat([by_anchor(x, 4) for x in code_maps], dim=1)  # (N, A, 4)
-        # Proposals are constants to the heads that refine them: the gradient does not pass through.
+        logits = at_least_float32(torch.cat(rows, dim=1))  # (images, anchors of all maps)
+        codes = torch.cat([by_anchor(x, 4) for x in code_maps], dim=1)  # Box deltas: (images, anchors, 4).
+        # Detach, so that gradients from the RoI heads do not flow back through the proposals.
         best, levels = self._best(logits.detach(), counts, training=targets is not None)
         boxes = self.box_coder.decode(codes.detach().gather(1, best[:, :, None].expand(-1, -1, 4)), anchors[best])
         scores = logits.detach().gather(1, best).sigmoid()
@@ -150,17 +153,21 @@ class RegionProposalNetwork(nn.Module):
         return proposals, self._losses(anchors, logits, codes, targets)
 
     def _best(self, logits: Tensor, counts: Sequence[int], *, training: bool) -> tuple[Tensor, Tensor]:
-        """Return the anchors with the highest logits (N, A) of each map, (N, T), and the maps they are of, (T,).
+        """Select the anchors with the highest objectness in each feature map, up to `pre_nms_top_n` per map.
+
+        Return their indices (images, selected anchors), and the feature map that each column comes from (selected
+        anchors,). Below, N is the number of images and A the number of anchors of all maps.
 
         Args:
-            logits: objectness of every anchor, map by map.
+            logits: (N, A), the objectness of every anchor, ordered by map.
             counts: how many of the anchors belong to each map.
-            training: whether to take as many as in training.
+            training: whether to use the `training` limit of `pre_nms_top_n` instead of `testing`.
         """
         most = self.pre_nms_top_n["training" if training else "testing"]
         best, levels, start = [], [], 0
         for level, (count, part) in enumerate(zip(counts, torch.split(logits, list(counts), dim=1), strict=True)):
-            best.append(part.topk(min(most, count), dim=1).indices + start)  # (N, T)
+            # Adding `start` converts indices within this map to indices into the anchors of all maps.
+            best.append(part.topk(min(most, count), dim=1).indices + start)
             levels.append(torch.full_like(best[-1][0], level))
             start += count
         return torch.cat(best, dim=1), torch.cat(levels)
@@ -168,7 +175,11 @@ class RegionProposalNetwork(nn.Module):
     def _choose(
         self, boxes: Tensor, scores: Tensor, levels: Tensor, sizes: Sequence[tuple[int, int]], *, training: bool
     ) -> list[Tensor]:
-        """Return the best of the boxes (N, T, 4) by scores (N, T) and maps `levels` (T,): (P, 4) for each image."""
+        """Clip and filter the candidate boxes, apply NMS, and return each image's best ones as its proposals.
+
+        `boxes` is (images, candidates, 4), and `scores` is (images, candidates). `levels` (candidates,) holds the
+        feature pyramid level of each candidate, because NMS runs separately for each level.
+        """
         images = torch.arange(len(sizes), device=scores.device)[:, None].expand_as(scores)
         found = choose(
             Candidates(boxes.flatten(0, 1), scores.flatten(), levels.repeat(len(sizes)), images.flatten()),
@@ -181,19 +192,23 @@ class RegionProposalNetwork(nn.Module):
         return [detection["boxes"] for detection in found]
 
     def _losses(self, anchors: Tensor, logits: Tensor, codes: Tensor, targets: Sequence[Target]) -> dict[str, Tensor]:
-        """Return the losses of anchors (A, 4) with logits (N, A) and codes (N, A, 4); Faster R-CNN, section 3.1.2."""
+        """Return the objectness and box regression losses on a random sample of anchors (Faster R-CNN, section 3.1.2).
+
+        `anchors` is (anchors, 4), `logits` is (images, anchors), and `codes` holds the box deltas (images, anchors, 4).
+        """
         objects, sampled, wanted = [], [], []
         for target in targets:
             iou = box_iou(target["boxes"], anchors)
             matches = match(iou, self.bg_iou_thresh, self.fg_iou_thresh)
             matches = keep_best_anchors(matches, iou)
-            # 1 for objects, 0 for background (-1), -1 for what is between (-2).
+            # `matches` holds a ground-truth box index, -1 for background, or -2 to ignore the anchor. Convert these to
+            # the labels 1 (object), 0 (background) and -1 (ignored).
             labels = torch.where(matches >= 0, 1, matches + 1)
             positive, negative = sample(labels, self.batch_size_per_image, self.positive_fraction)
             objects.append(positive)
             sampled.append(positive | negative)
             wanted.append(self.box_coder.encode(target["boxes"][matches[positive]], anchors[positive]))
-        positives, drawn = torch.stack(objects), torch.stack(sampled)  # (N, A)
+        positives, drawn = torch.stack(objects), torch.stack(sampled)  # Boolean masks: (images, anchors).
         predicted = at_least_float32(codes[positives])
         box_loss = F.smooth_l1_loss(predicted, torch.cat(wanted), beta=SMOOTH_L1_BETA, reduction="sum")
         return {

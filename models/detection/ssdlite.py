@@ -3,7 +3,7 @@
 Sources: Sandler et al., "MobileNetV2", arXiv:1801.04381, section 6.2; Howard et al., "Searching for MobileNetV3",
 arXiv:1905.02244, section 6.3.
 
-Letters in shapes: N images, C channels, H and W cells of a feature map or pixels of an image, A default boxes of all
+Shape notation: N = images, C = channels, H and W = height and width of a feature map or image, A = default boxes of all
 maps.
 """
 
@@ -41,25 +41,25 @@ NormLayer = Callable[..., nn.Module]
 
 _SIZE = (320, 320)
 _STD = 0.03
-"""Standard deviation of the first weights: the reference's value."""
+"""Standard deviation for weight initialization, as in torchvision."""
 
 
 class SSDLiteBackbone(nn.Module):
-    """MobileNetV3 cut within its last strided block, and four smaller maps behind it.
+    """MobileNetV3, split inside its last strided block, followed by four downsampling blocks.
 
     Args:
-        network: the MobileNetV3; it is taken apart, and its first parts are frozen.
-        trainable_layers: how many of its six parts, counted from the last, are left to train; 0 to 6. A part begins
-            with the first layer, with each that halves the resolution, and with the last.
-        norm_layer: makes the normalisation after each convolution of the four further blocks from its number of
-            channels.
+        network: the MobileNetV3. Its layers are reused, and the early ones are frozen in place.
+        trainable_layers: number of trainable stages, counted from the last, 0 to 6. Stages start at the first layer, at
+            each strided layer and at the last layer.
+        norm_layer: normalization layer factory for the four extra blocks, called with the number of channels.
     """
 
     def __init__(self, network: MobileNetV3, trainable_layers: int, norm_layer: NormLayer) -> None:
         super().__init__()
         layers = list(network.features)
         parts = freeze_mobilenet(layers, trainable_layers)
-        # The last map at stride 16 is the wide one inside the block that strides: arXiv:1905.02244, section 6.3.
+        # SSDLite takes its first feature map (stride 16) from inside the last strided block, after that block's 1x1
+        # expansion layer (arXiv:1905.02244, section 6.3). Split the network in two at that point.
         cut = parts[-2]
         strided: InvertedResidual = layers[cut]  # type: ignore[assignment]
         self.features = nn.Sequential(
@@ -72,7 +72,7 @@ class SSDLiteBackbone(nn.Module):
         normal_init(self.extra, _STD)
 
     def forward(self, x: Tensor) -> dict[str, Tensor]:
-        """Turn images (N, 3, H, W) into six maps by number, at strides 16, 32, 64, 128, 256 and 512."""
+        """Turn images (N, 3, H, W) into six maps, `0` to `5`, at strides 16, 32, 64, 128, 256 and 512."""
         maps = []
         for layer in (*self.features, *self.extra):
             x = layer(x)
@@ -81,7 +81,7 @@ class SSDLiteBackbone(nn.Module):
 
 
 def _shrinking_block(in_channels: int, out_channels: int, norm_layer: NormLayer) -> nn.Sequential:
-    """Return what makes the next map from one: (N, in_channels, H, W) to (N, out_channels, H / 2, W / 2)."""
+    """Return a downsampling block: (N, in_channels, H, W) to (N, out_channels, H / 2, W / 2)."""
     narrow = out_channels // 2
     conv = partial(Conv2dNormActivation, norm_layer=norm_layer, activation_layer=nn.ReLU6)
     return nn.Sequential(
@@ -92,13 +92,13 @@ def _shrinking_block(in_channels: int, out_channels: int, norm_layer: NormLayer)
 
 
 class SSDLiteClassificationHead(SSDScoringHead):
-    """Computes the logits of every default box, by a depthwise separable convolution for each feature map.
+    """Computes the logits of every default box, with a depthwise separable convolution for each feature map.
 
     Args:
         in_channels: channels of each map.
         num_anchors: default boxes at each cell of each map.
-        num_classes: number of classes, with the background.
-        norm_layer: makes the normalisation after each depthwise convolution from its number of channels.
+        num_classes: number of classes, including the background.
+        norm_layer: normalization layer factory for the depthwise convolutions, called with the number of channels.
 
     Raises:
         InvalidArgumentError: `num_classes` is not a positive integer.
@@ -112,12 +112,12 @@ class SSDLiteClassificationHead(SSDScoringHead):
 
 
 class SSDLiteRegressionHead(SSDScoringHead):
-    """Computes the box codes of every default box, by a depthwise separable convolution for each feature map.
+    """Computes the box deltas of every default box, with a depthwise separable convolution for each feature map.
 
     Args:
         in_channels: channels of each map.
         num_anchors: default boxes at each cell of each map.
-        norm_layer: makes the normalisation after each depthwise convolution from its number of channels.
+        norm_layer: normalization layer factory for the depthwise convolutions, called with the number of channels.
     """
 
     def __init__(self, in_channels: Sequence[int], num_anchors: Sequence[int], norm_layer: NormLayer) -> None:
@@ -137,13 +137,13 @@ def _convolutions(
 
 
 class SSDLiteHead(nn.Module):
-    """Computes logits and box codes of every default box.
+    """Computes logits and box deltas of every default box.
 
     Args:
         in_channels: channels of each feature map.
         num_anchors: default boxes at each cell of each map.
-        num_classes: number of classes, with the background.
-        norm_layer: makes the normalisation after each depthwise convolution from its number of channels.
+        num_classes: number of classes, including the background.
+        norm_layer: normalization layer factory for the depthwise convolutions, called with the number of channels.
 
     Raises:
         InvalidArgumentError: `num_classes` is not a positive integer.
@@ -157,7 +157,7 @@ class SSDLiteHead(nn.Module):
         self.regression_head = SSDLiteRegressionHead(in_channels, num_anchors, norm_layer)
 
     def forward(self, maps: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
-        """Turn feature maps (N, C, H, W) into logits (N, A, num_classes) and codes (N, A, 4)."""
+        """Return class logits (images, anchors, num_classes) and box deltas (images, anchors, 4) for all maps."""
         return self.classification_head(maps), self.regression_head(maps)
 
 
@@ -172,19 +172,19 @@ def ssdlite320_mobilenet_v3_large(
     norm_layer: NormLayer | None = None,
     **kwargs: Any,
 ) -> SSD:
-    """Build SSDLite over MobileNetV3-Large (3.4 M parameters), for images of 320 x 320 pixels.
+    """Build SSDLite on MobileNetV3-Large (3.4 M parameters), for images of 320 x 320 pixels.
 
     Args:
-        num_classes: number of classes, with the background; those of the weights, or 91 without.
-        weights_backbone: weights of the MobileNet alone: a member of `MobileNet_V3_Large_Weights`, the name of one, or
-            None for random ones, without which its last blocks are half as wide. They are not used where there are
-            `weights`.
-        trainable_backbone_layers: how many of the MobileNet's six parts, counted from the last, are trained; 0 to 6, or
-            None for all. A MobileNet without trained weights is trained whole.
-        norm_layer: makes the normalisation after each convolution from its number of channels; None for batch norm with
-            epsilon 0.001 and momentum 0.03.
+        num_classes: number of classes, including the background. Defaults to the number in `weights`, or 91.
+        weights_backbone: pretrained backbone weights: a member of `MobileNet_V3_Large_Weights`, its name, or None for
+            random initialization. Ignored if `weights` is given. Without backbone weights, the last blocks have half as
+            many channels.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 6, or None for all.
+            Without pretrained weights, all stages are trained.
+        norm_layer: normalization layer factory, called with the number of channels; None for batch norm with epsilon
+            0.001 and momentum 0.03.
         **kwargs: options of `SSD`: `image_mean`, `image_std`, `head`, `score_thresh`, `nms_thresh`,
-            `detections_per_img`, `iou_thresh`, `topk_candidates` and `positive_fraction`; if left out, `image_mean` and
+            `detections_per_img`, `iou_thresh`, `topk_candidates` and `positive_fraction`. By default, `image_mean` and
             `image_std` are 0.5, `score_thresh` is 0.001, `nms_thresh` is 0.55, and `detections_per_img` and
             `topk_candidates` are 300.
 

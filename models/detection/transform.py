@@ -1,7 +1,7 @@
-"""From a list of images to a padded batch that a detector can run on, and back to the images' own coordinates.
+"""Resizes and pads images into a detector's input batch, and maps detections back to the original image coordinates.
 
-Letters in shapes: N images of a batch or objects of an image, C channels, H and W pixels, M rows and columns of a mask
-within its box, K keypoints of an object.
+Shape notation: N = images of a batch or objects of an image, C = channels, H and W = height and width in pixels,
+M = height and width of a mask within its box, K = keypoints of an object.
 """
 
 from __future__ import annotations
@@ -25,32 +25,34 @@ from zoofleet.models.transforms._presets import IMAGENET_MEAN, IMAGENET_STD
 __all__ = ["Detection", "GeneralizedRCNNTransform", "Target"]
 
 _LARGE_PIXELS: Final = 2_000_000
-"""Larger images are normalized after they shrink, which costs far less and differs only by rounding."""
+"""The pixel count above which an image is downscaled first and normalized afterward, instead of the reverse.
+
+For large images, this order is much faster, and the result differs only by rounding.
+"""
 
 Detection = dict[str, Tensor]
-"""What was found in one image: `boxes`, `labels`, `scores` and so on, as `Detector.predict` documents them."""
+"""The detections in one image: `boxes`, `labels`, `scores` and so on. See `Detector.predict`."""
 
 Target = Mapping[str, Tensor]
-"""What is to be found in one image, for training: `boxes`, `labels` and so on, as `Detector.losses` documents them."""
+"""The ground truth of one image, for training: `boxes`, `labels` and so on. See `Detector.losses`."""
 
 
 class GeneralizedRCNNTransform(nn.Module):
-    """Normalises, resizes and pads images, and brings detections back to the images' own coordinates.
+    """Normalizes, resizes and pads images, and maps detections back to the original image coordinates.
 
     Args:
-        min_size: length in pixels that an image's shorter side is resized to, or several lengths, of which training
-            draws one for each image and inference takes the last.
-        max_size: greatest length in pixels of the longer side; where it would be exceeded, the shorter side becomes
-            shorter than `min_size`.
+        min_size: target length in pixels of an image's shorter side. Given several lengths, training picks one at
+            random per image, and inference uses the last.
+        max_size: maximum length in pixels of the longer side. It takes precedence over `min_size`.
         image_mean: mean of each channel, for images in [0, 1]; None for ImageNet's.
         image_std: standard deviation of each channel, above 0; None for ImageNet's.
         size_divisible: the batch's height and width are padded to multiples of this, in pixels.
-        fixed_size: height and width in pixels that every image is resized to, whatever `min_size` and `max_size` are;
-            None to keep the images' aspect ratios.
+        fixed_size: height and width in pixels to resize every image to, overriding `min_size` and `max_size`; None
+            keeps the aspect ratios.
 
     Raises:
-        InvalidArgumentError: a size is not a positive integer, `min_size` is empty, or the mean and the standard
-            deviation have different lengths or none, or a deviation is not above 0.
+        InvalidArgumentError: a size is not a positive integer, `min_size` is empty, `image_mean` and `image_std` are
+            empty or differ in length, or a standard deviation is not above 0.
     """
 
     def __init__(
@@ -84,19 +86,19 @@ class GeneralizedRCNNTransform(nn.Module):
     def forward(
         self, images: Sequence[Tensor], targets: Sequence[Target] | None = None
     ) -> tuple[ImageList, list[Target] | None]:
-        """Make a batch of images, and bring their targets to the new sizes.
+        """Batch the images, and resize their targets to match.
 
         Args:
             images: float tensors (C, H, W) in [0, 1], of any sizes.
             targets: a target for each image, for training; None in inference.
 
         Returns:
-            The batch, and the targets in its coordinates; None for them where there were none.
+            The batch, and the targets in the coordinates of the resized image (None if no targets were given).
         """
         if targets is None:
             return self.batch(images), None
-        # One draw an image even where there is one size to choose from, as the reference does: equal seeds then give
-        # equal losses.
+        # Consume one random number per image even if there is only one size, as torchvision does, so that the same seed
+        # gives the same losses.
         drawn = [self.min_size[int(torch.rand(1).item() * len(self.min_size))] for _ in images]
         batch = self._batch(images, drawn)
         dtype = torch.promote_types(batch.tensors.dtype, torch.float32)
@@ -119,14 +121,13 @@ class GeneralizedRCNNTransform(nn.Module):
         *,
         paste_masks: bool = True,
     ) -> list[Detection]:
-        """Bring detections to the coordinates of the original images.
+        """Map detections back to the coordinates of the original images.
 
         Args:
-            result: what was found in each image, in coordinates of the batch.
-            image_shapes: height and width in pixels of each image within the batch.
+            result: the detections of each image, in the coordinates of the resized image.
+            image_shapes: height and width in pixels of each resized image, without padding.
             original_image_sizes: height and width in pixels of each image before it was resized.
-            paste_masks: whether to turn mask probabilities over the box, (N, 1, M, M), into ones over the image,
-                (N, 1, H, W).
+            paste_masks: whether to paste box-relative masks (N, 1, M, M) into full-size masks (N, 1, H, W).
 
         Returns:
             The same detections, in new dicts.
@@ -143,18 +144,20 @@ class GeneralizedRCNNTransform(nn.Module):
         return restored
 
     def _batch(self, images: Iterable[Tensor], min_sizes: Iterable[int]) -> ImageList:
-        resized = list(map(self._normalized, images, min_sizes))  # (1, C, h, w) each
+        resized = list(map(self._normalized, images, min_sizes))  # (1, channels, resized height, resized width) each
         sizes = [_size(image) for image in resized]
         padded = self._padded(sizes)
         if all(size == padded for size in sizes):
             return ImageList(torch.cat(resized).contiguous(), sizes)
         tensor = resized[0].new_zeros((len(resized), len(self.image_mean), *padded))
         for i, (image, (h, w)) in enumerate(zip(resized, sizes, strict=True)):
-            tensor[i, :, :h, :w] = image  # by index: autograd refuses to write into what iterating gives
+            # Index into `tensor` instead of iterating over it, because autograd forbids in-place writes to the views
+            # that iteration yields.
+            tensor[i, :, :h, :w] = image
         return ImageList(tensor, sizes)
 
     def _normalized(self, image: Tensor, min_size: int) -> Tensor:
-        """Return an image (C, H, W) normalized and resized to (1, C, h, w)."""
+        """Normalize and resize an image (C, H, W), and return it as a batch of one: (1, C, new height, new width)."""
         mean = constant(self.image_mean, image)[None, :, None, None]
         std = constant(self.image_std, image)[None, :, None, None]
         if (original := _size(image)) == (size := self._resized(*original, min_size)):
@@ -164,17 +167,17 @@ class GeneralizedRCNNTransform(nn.Module):
         return F.interpolate((image - mean) / std, size, mode="bilinear", align_corners=False)
 
     def sizes(self, height: int, width: int) -> tuple[tuple[int, int], tuple[int, int]]:
-        """Return the sizes, (height, width), that inference resizes an image to, and that it pads it to if alone.
+        """Return an image's (height, width) in inference: after resizing, and after padding in a batch of one.
 
         Args:
-            height: rows of the image in pixels.
-            width: columns of the image in pixels.
+            height: image height in pixels.
+            width: image width in pixels.
         """
         resized = self._resized(height, width, self.min_size[-1])
         return resized, self._padded([resized])
 
     def _padded(self, sizes: Sequence[tuple[int, int]]) -> tuple[int, int]:
-        """Return the height and width of the batch that holds images of some sizes."""
+        """Return the padded height and width of a batch of images with these sizes."""
         step = self.size_divisible
         height, width = (math.ceil(max(side) / step) * step for side in zip(*sizes, strict=True))
         return height, width
@@ -183,11 +186,11 @@ class GeneralizedRCNNTransform(nn.Module):
         if self.fixed_size is not None:
             return self.fixed_size
         scale = min(min_size / min(height, width), self.max_size / max(height, width))
-        # A strip one pixel high would vanish under a scale below one.
+        # Keep at least one pixel, because downscaling could round a very thin image to zero.
         return max(math.floor(height * scale), 1), max(math.floor(width * scale), 1)
 
     def extra_repr(self) -> str:
-        """Return what `print` shows of the module: the size that images get."""
+        """Return the resize settings for the module's `repr`."""
         if self.fixed_size is not None:
             return f"fixed_size={self.fixed_size}"
         return f"min_size={self.min_size}, max_size={self.max_size}"
@@ -201,7 +204,7 @@ def _resize_target(target: Target, old: tuple[int, int], new: tuple[int, int], d
     resized = dict(target)
     resized["boxes"] = _scale_boxes(target["boxes"].to(dtype), old, new)
     if "masks" in target:
-        masks = target["masks"][:, None].float()  # (N, 1, H, W)
+        masks = target["masks"][:, None].float()  # (objects, 1, height, width)
         resized["masks"] = F.interpolate(masks, new)[:, 0].byte()
     if "keypoints" in target:
         resized["keypoints"] = _scale_keypoints(target["keypoints"].to(dtype), old, new)

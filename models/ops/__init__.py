@@ -1,8 +1,8 @@
-"""Operators and layers of detectors and of RAFT, on Zoofleet's own kernels.
+"""Operators and layers for the detectors and RAFT, backed by Zoofleet's own kernels.
 
-Functions that are more than tensor arithmetic are registered with torch as `zoofleet::` operators, so that they trace,
-compile and, where they have a derivative, differentiate like any other. Importing this package loads `libzoofleet_ops`,
-and raises `KernelLibraryError` where it does not load.
+Functions with native kernels are registered as `zoofleet::` torch operators, so they support tracing, compilation and,
+if differentiable, autograd. Importing this package loads `libzoofleet_ops`, and raises `KernelLibraryError` if that
+fails.
 """
 
 from zoofleet.models._layers import StochasticDepth, stochastic_depth

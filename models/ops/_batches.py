@@ -1,4 +1,4 @@
-"""Kernels that take a whole run of images in one call without the GIL."""
+"""Kernels that process many images in one call, without holding the GIL."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from torch import Tensor
 from zoofleet.models.ops import _library
 
 FILTERS: Final = {"bilinear": 0, "bicubic": 1, "bilinear-opencv": 2}
-"""The values of `zoofleet_filter`, by interpolation."""
+"""Maps interpolation names to the values of the C enum `zoofleet_filter`."""
 
 _JOB: Final = struct.Struct("13q")
-"""`zoofleet_resize_job`."""
+"""The binary layout of the C structure `zoofleet_resize_job`: 13 int64 fields that describe one image's resize."""
 
 
 class Resizing(NamedTuple):
-    """How an upright image becomes a model's input. All lengths are in pixels.
+    """How to resize and then crop or pad an image for a model, after its EXIF rotation. Lengths are in pixels.
 
     Attributes:
         resized_height: the height to which the image is resized.
-        resized_width: the same for the width.
-        top: the row of the input at which the resized image begins. Negative for a crop.
-        left: the same for the column.
+        resized_width: the width to which the image is resized.
+        top: the row of the model input at which the resized image starts. Negative for a crop.
+        left: the column of the model input at which the resized image starts. Negative for a crop.
         height: the input's height.
         width: the input's width.
         filter: a value of `FILTERS`.
@@ -46,7 +46,11 @@ class Resizing(NamedTuple):
 
 
 def jpeg_headers(files: Sequence[bytes]) -> list[tuple[int, int, int]]:
-    """Return the stored height, width and EXIF orientation of each file. Only an ordinary JPEG has a height above 0."""
+    """Read the header of each JPEG file, and return its (height, width, EXIF orientation) without decoding it.
+
+    The height and width are as stored, before any EXIF rotation. The height is 0 for a file that is not an ordinary
+    JPEG.
+    """
     sizes, headers = array("q", map(len, files)), array("q", [0, 0, 0]) * len(files)
     pointers = (ctypes.c_char_p * len(files))(*files)
     _library.cpu.zoofleet_jpeg_headers(pointers, sizes.buffer_info()[0], len(files), headers.buffer_info()[0])
@@ -69,6 +73,6 @@ class ResizeJobs:
         self._buffers = images.ctypes.data, images.nbytes, output.data_ptr(), output.nbytes
 
     def run(self, start: int, end: int) -> None:
-        """Run the jobs from `start` up to `end`."""
+        """Run the resize jobs with indices in [start, end) in one kernel call."""
         jobs = self._jobs[start:end]
         _library.check(_library.cpu.zoofleet_resize_batch(b"".join(jobs), len(jobs), *self._buffers))

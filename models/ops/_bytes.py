@@ -1,6 +1,7 @@
-"""Kernels for workers, which keep images as bytes until they are on the device. Each is one call without the GIL.
+"""Resizing and normalization kernels that keep images as uint8 until they reach the model's device.
 
-Images are uint8 (3, H, W) with interleaved channels, that is, with strides (1, 3 * W, 3).
+All release the GIL. An "interleaved" image has the shape (3, H, W) but stores each pixel's R, G and B next to each
+other, that is, with strides (1, 3 * W, 3).
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ def resize_bytes(
     bicubic: bool = False,
     pin_memory: bool = False,
 ) -> Tensor:
-    """Resize and crop like `resize_normalize`, but return bytes.
+    """Resize and crop like `resize_normalize`, but return uint8 values without normalizing.
 
     Args:
         pixels: uint8 (H, W, 3). Rows and columns may have any strides, so a rotated view needs no copy.
         size: (height, width) to resize to.
-        crop: (top, left, height, width) in pixels of the resized image; what lies outside of it is black.
+        crop: (top, left, height, width) in pixels of the resized image. Areas outside the image are black.
         bicubic: whether to use the bicubic filter instead of the bilinear one.
         pin_memory: whether to write into pinned memory.
 
@@ -39,7 +40,7 @@ def resize_bytes(
         uint8 (3, height, width) of the crop, interleaved.
 
     Raises:
-        ValueError: `pixels` is not as above.
+        ValueError: `pixels` has the wrong shape, dtype or strides.
     """
     _check_pixels(pixels)
     output = torch.empty_strided((3, *crop[2:]), (1, 3 * crop[3], 3), dtype=torch.uint8, pin_memory=pin_memory)
@@ -56,18 +57,18 @@ def resize_like_torch(pixels: npt.NDArray[np.uint8], size: tuple[int, int]) -> T
     It equals torch's bilinear `interpolate` of `pixels / 255` without antialiasing, within float32 rounding.
 
     Raises:
-        ValueError: `pixels` is not as for `resize_bytes`.
+        ValueError: `pixels` has the wrong shape, dtype or strides; see `resize_bytes`.
     """
     return _bilinear(_library.cpu.zoofleet_bilinear_torch, pixels, torch.empty(3, *size, dtype=torch.float32))
 
 
 def resize_like_opencv(pixels: npt.NDArray[np.uint8], size: tuple[int, int]) -> Tensor:
-    """Resize uint8 (H, W, 3) to uint8 (3, h, w), interleaved, with the bytes of OpenCV's bilinear `resize`.
+    """Resize uint8 (H, W, 3) to interleaved uint8 (3, h, w), matching OpenCV's bilinear `resize` exactly.
 
     torch and Pillow round differently, which changes a fifth of all values by one level.
 
     Raises:
-        ValueError: `pixels` is not as for `resize_bytes`.
+        ValueError: `pixels` has the wrong shape, dtype or strides; see `resize_bytes`.
     """
     output = torch.empty_strided((3, *size), (1, 3 * size[1], 3), dtype=torch.uint8)
     return _bilinear(_library.cpu.zoofleet_bilinear_opencv, pixels, output)
@@ -76,13 +77,13 @@ def resize_like_opencv(pixels: npt.NDArray[np.uint8], size: tuple[int, int]) -> 
 def resize_yuv(
     planes: npt.NDArray[np.uint8], coefficients: tuple[int, ...], size: tuple[int, int], *, like_opencv: bool
 ) -> Tensor:
-    """Return `resize_like_torch` or `resize_like_opencv` of a 4:2:0 frame, converting only the pixels that are read.
+    """Convert a YUV 4:2:0 frame to RGB and resize it, converting only the pixels that the resize reads.
 
     Args:
         planes: uint8 (3 * H / 2, W), contiguous: Y, U and V.
-        coefficients: those of `zoofleet_yuv_image`.
+        coefficients: the six YUV-to-RGB coefficients of the C structure `zoofleet_yuv_image`.
         size: (h, w) of the result.
-        like_opencv: which of the two to return.
+        like_opencv: whether the result matches `resize_like_opencv` instead of `resize_like_torch`.
 
     Raises:
         ValueError: `planes` is not such an array.
@@ -104,10 +105,13 @@ def resize_yuv(
 def resize_yuv_frames(
     planes: npt.NDArray[np.uint8], rows: Sequence[int], coefficients: tuple[int, ...], size: tuple[int, int]
 ) -> npt.NDArray[np.uint8]:
-    """Return `resize_yuv`, like OpenCV, of some `rows` of frames (N, 3 * H / 2, W), as uint8 (len(rows), h, w, 3).
+    """Convert selected YUV 4:2:0 video frames to RGB, and resize them to `size` as OpenCV's bilinear `resize` does.
+
+    `planes` holds N frames of H x W pixels as uint8 (N, 3 * H / 2, W), and `rows` lists the indices of the frames to
+    convert. `coefficients` are the six YUV-to-RGB coefficients. Return uint8 (len(rows), *size, 3).
 
     Raises:
-        ValueError: `planes` is not a contiguous array of that shape, or lacks a row.
+        ValueError: `planes` is not a contiguous array of that shape, or an index is out of range.
     """
     if planes.dtype != np.uint8 or planes.ndim != 3 or planes.shape[1] % 3 or not planes.flags.c_contiguous:
         raise ValueError(f"planes is {planes.shape} {planes.dtype}, not contiguous (N, 3 * H / 2, W) of uint8")
@@ -142,7 +146,7 @@ def look_up(
     *,
     bgr: bool = False,
 ) -> Tensor:
-    """Stack images, and replace each byte by its value in a table.
+    """Stack images into a batch, and map each byte to a float through a per-channel lookup table.
 
     Args:
         images: uint8 (3, H, W) or stacks (n, 3, H, W) on the CPU, of one size. Those that are not interleaved are
@@ -156,7 +160,7 @@ def look_up(
         float32 (N, 3, H, W).
 
     Raises:
-        ValueError: an argument is not as above.
+        ValueError: an argument does not meet these requirements.
     """
     shape = (3, *images[0].shape[-2:])
     if any(image.shape[-3:] != shape or image.dtype != torch.uint8 for image in images):

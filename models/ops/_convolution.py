@@ -6,7 +6,7 @@ which spreads a NaN or an infinite input as NaN over each 4x4 tile of outputs th
 
 These are not torch operators: they are never exported, and the dispatcher would cost more than a small convolution.
 
-Letters in shapes: N images, C input channels, K output channels, H and W pixels.
+Shape notation: N = images, C = input channels, K = output channels, H and W = height and width in pixels.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from zoofleet.models.ops import _library
 __all__ = ["LANES", "Activation", "Geometry", "add_conv2d_", "conv2d", "is_supported", "pack_weights"]
 
 LANES: Final[int] = _library.cpu.zoofleet_conv_lanes()
-"""Floats in this CPU's vectors: 16 with AVX-512, 8 with AVX2, otherwise 4."""
+"""The number of floats in this CPU's SIMD vectors: 16 with AVX-512, 8 with AVX2, otherwise 4."""
 
 
 class Geometry(NamedTuple):
-    """A square convolution with zero padding. The arguments are those of `nn.Conv2d`.
+    """The parameters of a convolution with a square kernel and zero padding, named as in `nn.Conv2d`.
 
     `lanes` is the vector width: 4, 8 or 16. Each works on every CPU; the default is the fastest.
     """
@@ -45,7 +45,10 @@ class Geometry(NamedTuple):
 
 
 def is_supported(geometry: Geometry) -> bool:
-    """Return whether a convolution is depthwise, or dense and either undilated or 3x3 with an unchanged size."""
+    """Return whether the kernels support a convolution.
+
+    It must be depthwise or dense (groups=1). A dense one may be dilated only if it is 3x3 and preserves the size.
+    """
     return bool(_library.cpu.zoofleet_conv_packed_size(ctypes.byref(ConvParams(*geometry))) >= 0)
 
 
@@ -61,7 +64,7 @@ def pack_weights(weight: Tensor, bias: Tensor | None, geometry: Geometry) -> Ten
         A flat tensor; for Winograd's method, about four times the size of `weight`.
 
     Raises:
-        InvalidArgumentError: an argument is not as above.
+        InvalidArgumentError: an argument does not meet these requirements.
     """
     params = ConvParams(*geometry)
     packed = torch.empty(_packed_size(params, geometry), dtype=torch.float32)
@@ -91,7 +94,7 @@ def conv2d(
         float32 (N, K, H', W'), channels-last.
 
     Raises:
-        InvalidArgumentError: an argument is not as above.
+        InvalidArgumentError: an argument does not meet these requirements.
     """
     call = _call(images.shape, geometry, activation, Residual.NONE, pool)
     output = torch.empty(call.output_shape, dtype=torch.float32, device="cpu", memory_format=torch.channels_last)
@@ -102,9 +105,10 @@ def conv2d(
 def add_conv2d_(
     total: Tensor, images: Tensor, packed: Tensor, geometry: Geometry, activation: Activation = Activation.IDENTITY
 ) -> None:
-    """Replace `total` with `activation(total + convolution)`. The other arguments are those of `conv2d`.
+    """Convolve `images`, and update `total` in place to `activation(total + convolution)`, as in a residual block.
 
-    `total` is float32 (N, K, H', W') on the CPU, channels-last, and shares no memory with `images`.
+    `total` is a channels-last float32 CPU tensor with the shape of the convolution's output, and shares no memory with
+    `images`. The other arguments are as for `conv2d`.
 
     Raises:
         InvalidArgumentError: an argument is not as described.
@@ -143,7 +147,8 @@ class _Call(NamedTuple):
     output_shape: tuple[int, int, int, int]
 
 
-@lru_cache(maxsize=4096)  # preparing a call takes as long as a small convolution
+# Cached, because validating the shapes and building the kernel's parameters takes as long as a small convolution.
+@lru_cache(maxsize=4096)
 def _call(shape: tuple[int, ...], geometry: Geometry, activation: Activation, residual: Residual, pool: bool) -> _Call:
     channels, outputs, size, stride, padding, dilation, _, _ = geometry
     least = max(dilation * (size - 1) + 1 - 2 * padding, 1)

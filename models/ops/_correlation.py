@@ -1,7 +1,6 @@
-"""The operator `zoofleet::correlation_lookup`, by which RAFT looks correlations up without holding them all.
+"""The operator `zoofleet::correlation_lookup`, which computes RAFT's lookups without the full correlation volume.
 
-Letters in shapes: N image pairs, C channels, h and w pixels of the first image's feature map, h2 and w2 of the
-second's.
+Shape notation: N = image pairs, C = channels, (h, w) = size of the first feature map, (h2, w2) = size of the second.
 """
 
 from __future__ import annotations
@@ -26,13 +25,13 @@ torch.library.define(
 )
 
 _MAX_RADIUS: Final = 8
-"""What the kernels keep room for; RAFT takes 4 and 3."""
+"""The largest lookup window radius that fits the kernels' buffers. RAFT uses 4, and RAFT-small uses 3."""
 
 
 def correlation_lookup(features1: Tensor, features2: Tensor, coords: Tensor, radius: int) -> Tensor:
-    """Compute the dot products of each feature vector with those of another map around a position.
+    """Correlate each vector of `features1` with a window of `features2` around the position in `coords`.
 
-    Memory grows with the inputs and the output alone: only the products that are looked up are ever computed.
+    Only the requested dot products are computed, so memory is linear in the size of the inputs and the output.
 
     Args:
         features1: (N, h, w, C), floating.
@@ -42,12 +41,12 @@ def correlation_lookup(features1: Tensor, features2: Tensor, coords: Tensor, rad
         radius: a lookup reads (2 * radius + 1) x (2 * radius + 1) products, one pixel apart; 0 to 8.
 
     Returns:
-        (N, (2 * radius + 1)**2, h, w) of the dtype of features1, computed in float32, or in float64 for float64
-        features; within a lookup the x offset is the slower index. Products are mixed bilinearly between pixels and
-        count as 0 outside features2, as does everything around a position that is not finite.
+        (N, (2 * radius + 1)**2, h, w) with the dtype of features1, computed in float32, or in float64 for float64
+        features. Channels are ordered by x offset, then by y offset. Values are interpolated bilinearly, and are 0
+        outside features2 and for positions that are not finite.
 
     Raises:
-        InvalidArgumentError: shapes, dtypes, devices or radius are not as above.
+        InvalidArgumentError: a shape, dtype or device, or the radius, is invalid.
     """
     found: Tensor = torch.ops.zoofleet.correlation_lookup(features1, features2, coords, radius)
     return found
@@ -77,7 +76,7 @@ def _check(features1: Tensor, features2: Tensor, coords: Tensor, radius: int) ->
 def _inputs(
     features1: Tensor, features2: Tensor, coords: Tensor, radius: int
 ) -> tuple[tuple[Tensor, Tensor, Tensor], _library.CorrelationParams]:
-    """Check the arguments, and return tensors and parameters as the kernels take them."""
+    """Validate the arguments, and convert them to the tensors and parameters that the kernels expect."""
     _check(features1, features2, coords, radius)
     dtype = torch.float64 if features1.dtype == torch.float64 else torch.float32
     ready = (features1.to(dtype).contiguous(), features2.to(dtype).contiguous(), coords.to(dtype).contiguous())

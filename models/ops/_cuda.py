@@ -1,7 +1,7 @@
-"""The kernels on a CUDA device: which code they come from, and what stands in where there is none.
+"""Loads the CUDA kernels, and falls back to the CPU kernels if that fails.
 
-The code was built ahead by nvcc, or is compiled on first use by NVRTC; the CUDA driver loads either. Where neither can
-be, operators copy their tensors to the host and run the CPU's kernels there.
+The kernels are either prebuilt by nvcc or compiled by NVRTC on first use, and are loaded through the CUDA driver. If
+neither works, operators copy their tensors to the host and run the CPU kernels.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ _FATBIN: Final = "zoofleet_ops.fatbin"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Kernels:
-    """Kernels that a device has loaded.
+    """The CUDA kernels that are loaded on one device.
 
     Attributes:
-        origin: where their code comes from, for operators to read.
-        table: how the library reaches them.
-        queue: makes the device current and yields the stream to enqueue on.
+        origin: a human-readable description of how they were compiled.
+        table: the driver functions and module handle that the C library uses to launch them.
+        queue: returns a context manager that makes the device current and yields the stream to launch on.
     """
 
     origin: str
@@ -56,10 +56,12 @@ class Kernels:
     queue: Callable[[], AbstractContextManager[int | None]]
 
     def enqueue(self, function: str, *arguments: object) -> None:
-        """Call a function of the library, such as `zoofleet_nms_cuda`, with all its arguments but first and last.
+        """Launch a CUDA kernel on the current stream, through a C function such as `zoofleet_nms_cuda`.
+
+        The C function is called with the CUDA driver's entry points (`self.table`), then `arguments`, then the stream.
 
         Raises:
-            InternalError: it refused its arguments, or CUDA reported an error.
+            InternalError: the function rejected its arguments, or CUDA reported an error.
         """
         with self.queue() as stream:
             status = getattr(_library.cpu, function)(ctypes.byref(self.table), *arguments, stream)
@@ -70,7 +72,7 @@ class _Driver:
     """The CUDA driver, libcuda.
 
     Raises:
-        KernelLibraryError: it is not there.
+        KernelLibraryError: the driver is missing or fails to initialize.
     """
 
     def __init__(self) -> None:
@@ -81,10 +83,10 @@ class _Driver:
         self.check(self.library.cuInit(0))
 
     def check(self, result: int) -> None:
-        """Raise the error that a CUresult stands for.
+        """Raise an exception unless `result`, the status code of a CUDA driver call, indicates success.
 
         Raises:
-            KernelLibraryError: it stands for one. The message has the version of CUDA that the driver supports.
+            KernelLibraryError: the result is an error. The message includes the CUDA version that the driver supports.
         """
         if result == 0:
             return
@@ -94,20 +96,20 @@ class _Driver:
         raise KernelLibraryError(f"CUDA error {result}: {(text.value or b'').decode()} (driver for CUDA {supported})")
 
     def version(self) -> tuple[int, int]:
-        """Return the newest CUDA version that it supports."""
+        """Return the newest CUDA version that the driver supports."""
         version = c_int()
         self.library.cuDriverGetVersion(ctypes.byref(version))
         return version.value // 1000, version.value % 1000 // 10
 
     def load(self, code: bytes, origin: str, index: int) -> Kernels:
-        """Load code for the device, a cubin, PTX or both, onto one of its devices.
+        """Load compiled code (a cubin, PTX or a fatbin with both) onto the device with this index.
 
         Raises:
-            KernelLibraryError: it does not run there, or is of another interface.
+            KernelLibraryError: the code does not run on this device, or was built for a different ABI version.
         """
         number, context, module, function = c_int(), c_void_p(), c_void_p(), c_void_p()
         self.check(self.library.cuDeviceGet(ctypes.byref(number), index))
-        # The one that torch uses, by CUDA's runtime.
+        # Use the primary context, which torch also uses through the CUDA runtime.
         self.check(self.library.cuDevicePrimaryCtxRetain(ctypes.byref(context), number))
         with self._current(context):
             self.check(self.library.cuModuleLoadData(ctypes.byref(module), code))
@@ -120,7 +122,8 @@ class _Driver:
 
     @contextlib.contextmanager
     def _current(self, context: c_void_p) -> Iterator[None]:
-        # A thread that has not used CUDA yet has no context, even where torch takes the device to be its current one.
+        # Make the device's CUDA context current in this thread for the duration of the block. A thread that has not
+        # used CUDA yet has no current context, even if torch reports this device as current.
         self.check(self.library.cuCtxPushCurrent_v2(context))
         try:
             yield
@@ -137,7 +140,7 @@ _driver: Final = cache(_Driver)
 
 
 def driver_version() -> tuple[int, int] | None:
-    """Return the newest CUDA version that the driver supports, such as (12, 4). None if no driver starts."""
+    """Return the newest CUDA version that the driver supports, such as (12, 4), or None without a working driver."""
     try:
         return _driver().version()
     except KernelLibraryError:
@@ -145,10 +148,10 @@ def driver_version() -> tuple[int, int] | None:
 
 
 def built_ahead(index: int) -> Kernels:
-    """Load the kernels that nvcc built onto a device.
+    """Load the kernels that nvcc prebuilt onto the device with this index.
 
     Raises:
-        KernelLibraryError: there are none, or they do not run on it.
+        KernelLibraryError: there are no prebuilt kernels, or they do not run on this device.
     """
     causes = []
     for path in _library.built(_FATBIN):
@@ -163,10 +166,10 @@ def built_ahead(index: int) -> Kernels:
 
 
 def compiled_here(index: int) -> Kernels:
-    """Compile the kernels for a device, or take what was compiled before, and load them onto it.
+    """Compile the kernels with NVRTC, or read them from the disk cache, and load them onto the device.
 
     Raises:
-        KernelLibraryError: there is no NVRTC, it does not compile for the device, or the device does not run it.
+        KernelLibraryError: NVRTC is missing or cannot compile for the device, or the device cannot run the result.
     """
     folder = next((each for each in _library.source_folders() if (each / "kernels.cu").is_file()), None)
     if folder is None:
@@ -180,11 +183,11 @@ def compiled_here(index: int) -> Kernels:
 
 _lock: Final = threading.Lock()
 _found: Final[dict[int, Kernels | str]] = {}
-"""By index of the device its kernels, or why it has none."""
+"""Maps a device index to its kernels, or to the reason why they are unavailable."""
 
 
 def kernels(device: torch.device) -> Kernels | None:
-    """Return the kernels of a device, which are loaded by the first call; None for a CPU, and where there are none."""
+    """Return a device's CUDA kernels, loading them on first use. Return None for a CPU, or if they are unavailable."""
     if device.type != "cuda":
         return None
     found = _of_device(device)
@@ -192,12 +195,15 @@ def kernels(device: torch.device) -> Kernels | None:
 
 
 def lacks_kernels(tensor: Tensor) -> bool:
-    """Return whether a tensor is on a CUDA device for which there are no kernels, so that `on_host` must serve."""
+    """Return whether a tensor is on a CUDA device for which the CUDA kernels could not be loaded.
+
+    The caller must then copy its tensors to the CPU and run the CPU kernel, for example with `on_host`.
+    """
     return tensor.is_cuda and kernels(tensor.device) is None
 
 
 def describe(device: torch.device) -> str:
-    """Return in words where the kernels of a device come from, or why the CPU's stand in for them."""
+    """Describe where a device's kernels come from, or why it falls back to the CPU kernels."""
     if device.type != "cuda":
         return "CPU"
     found = _of_device(device)
@@ -213,7 +219,7 @@ def _of_device(device: torch.device) -> Kernels | str:
 
 
 def _index(device: torch.device) -> int:
-    index: int | None = device.index  # which torch's types take for a number
+    index: int | None = device.index  # torch's stubs say int, but it can be None
     return torch.cuda.current_device() if index is None else index
 
 
@@ -230,17 +236,17 @@ def _find(index: int) -> Kernels | str:
 
 
 def verify(device: torch.device) -> str:
-    """Run kernels on a device and compare with the CPU's, and return in words where they come from.
+    """Check a device's CUDA kernels against the CPU kernels, and return a description of which kernels it will use.
 
-    Kernels that fail or err are used no more, but the CPU's.
+    If they fail or give wrong results, the device falls back to the CPU kernels from then on.
 
     Raises:
-        InternalError: those that stand in fail, too: the device itself is at fault.
+        InternalError: the fallback fails too, so the device itself is faulty.
     """
     if kernels(device) is not None:
         try:
             _compare(device)
-        except Exception as error:  # noqa: BLE001 - whatever goes wrong, the CPU's kernels may serve
+        except Exception as error:  # noqa: BLE001 - any failure triggers the CPU fallback
             _log.warning("the kernels of %s are not used: %s", device, error)
             with _lock:
                 _found[_index(device)] = str(error)
@@ -266,14 +272,15 @@ def _compare(device: torch.device) -> None:
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:
     """Copy a small CPU tensor to a device without a host synchronization."""
-    # A CUDA graph would replay the copy from pinned memory that has been reused.
+    # Use a plain copy if there is no GPU, under torch.compile, or while a CUDA graph is being captured. A graph would
+    # record the address of the temporary pinned buffer below, and read it on replay after it has been freed.
     if device.type != "cuda" or torch.compiler.is_compiling() or torch.cuda.is_current_stream_capturing():
         return tensor.to(device)
     return tensor.pin_memory().to(device, non_blocking=True)
 
 
 def on_host(operator: Callable[..., Any], *arguments: object) -> Any:
-    """Call an operator with its tensors on the CPU, and return what it gives on the device they were on."""
+    """Run an operator on CPU copies of its tensors, and move the results back to the original device."""
     device = next(each.device for each in arguments if isinstance(each, Tensor))
     outputs = operator(*(each.cpu() if isinstance(each, Tensor) else each for each in arguments))
     if isinstance(outputs, Tensor):

@@ -1,6 +1,7 @@
-"""Kernels that encode a worker's masks, label maps and flows without the GIL. Most take NumPy arrays.
+"""Native kernels that compress model outputs (masks, label maps and optical flow) without holding the GIL.
 
-Shapes: N images, K masks of all images, M x M samples of a mask, E prototypes of h x w cells, H x W pixels.
+Shape notation: N = images, K = masks of all images, M x M = size of a mask, E = prototype masks of h x w cells, H x W =
+image size in pixels.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ from zoofleet.models.ops import _library
 _Array: TypeAlias = npt.NDArray[Any]
 
 _MASK_BYTES: Final = 16 * 1024
-"""The initial capacity per mask. A batch that needs more is encoded twice."""
+"""The initial output buffer size per mask, in bytes. A batch that needs more is encoded again with a larger buffer."""
 
 
 class Masks(NamedTuple):
-    """K encoded masks.
+    """A batch of K run-length encoded masks.
 
     Attributes:
-        rles: (K,) objects, the bytes of COCO's compressed run lengths.
+        rles: (K,) bytes objects, each a mask in COCO's compressed run-length encoding (RLE).
         areas: int64 (K,), in pixels.
     """
 
@@ -39,7 +40,11 @@ class Masks(NamedTuple):
 
 
 def paste_batch(masks: _Array, boxes: _Array, sizes: _Array) -> Masks:
-    """Do as `paste_masks_to_rle`, for masks (K, M, M) over boxes (K, 4) in images of different sizes (K, 2)."""
+    """Resize each mask to its box, paste it into its image, and run-length encode the result.
+
+    `masks` is (masks, side, side), `boxes` is (masks, 4), and `sizes` is (masks, 2): the height and width of each
+    mask's image. The masks can therefore come from different images.
+    """
     count, side = masks.shape[:2]
     arrays = _dense(masks, "f4", count, side, side), _dense(boxes, "f4", count, 4), _dense(sizes, "i8", count, 2)
     return _encode(_library.cpu.zoofleet_paste_batch_to_rle, (count, side), arrays, count)
@@ -48,13 +53,16 @@ def paste_batch(masks: _Array, boxes: _Array, sizes: _Array) -> Masks:
 def prototype_masks(
     prototypes: _Array, sizes: _Array, edges: _Array, images: _Array, coefficients: _Array, boxes: _Array
 ) -> Masks:
-    """Encode where weighted sums of prototypes are positive within boxes.
+    """Build and run-length encode instance masks from prototypes, the basis masks that a model predicts per image.
+
+    Each mask is a weighted sum of its image's prototypes, thresholded at 0 and cropped to its box. Below, N is the
+    number of images, E the number of prototypes of h x w cells, and K the number of masks of all images.
 
     Args:
         prototypes: (N, E, h, w).
         sizes: (N, 2), each image's height and width.
-        edges: (N, 4), each image's x0, y0, x1, y1 in cells.
-        images: (K,), each mask's image.
+        edges: (N, 4), the area x0, y0, x1, y1 that each image covers in the prototypes, in cells.
+        images: (K,), the index of each mask's image.
         coefficients: (K, E).
         boxes: (K, 4), x0, y0, x1, y1 in pixels of the image.
     """
@@ -72,7 +80,10 @@ def prototype_masks(
 
 
 def encode_label_maps(labels: Sequence[torch.Tensor]) -> list[EncodedMap]:
-    """Encode maps on the CPU, uint8 (H, W). They decode like `EncodedMap.of`'s."""
+    """Losslessly compress segmentation label maps, each a uint8 CPU tensor (H, W), in one native call.
+
+    The results decode to the same values as the results of `EncodedMap.of`, which encodes one map at a time.
+    """
     if any(each.dtype is not torch.uint8 or not each.is_cpu for each in labels):
         raise InvalidArgumentError("a label map is not uint8 on the CPU")
     labels, count = [each.contiguous() for each in labels], len(labels)
@@ -89,7 +100,10 @@ def encode_label_maps(labels: Sequence[torch.Tensor]) -> list[EncodedMap]:
 
 
 def encode_flow(flow: npt.NDArray[np.float32], header: bytes, *, as_halves: bool) -> tuple[bytes, float]:
-    """Return a header followed by a flow (2, H, W) as floats or finite halves (H, W, 2), and their mean speed."""
+    """Serialize a flow (2, H, W), and return the bytes and the flow's mean magnitude.
+
+    The bytes are `header` followed by the values as (H, W, 2), in float32 or, with `as_halves`, finite float16.
+    """
     _, height, width = flow.shape
     if flow.dtype != np.float32 or flow.strides[2] != flow.itemsize:
         flow = np.ascontiguousarray(flow, np.float32)
@@ -98,7 +112,8 @@ def encode_flow(flow: npt.NDArray[np.float32], header: bytes, *, as_halves: bool
     layout = height, width, flow.strides[0] // flow.itemsize, flow.strides[1] // flow.itemsize
     outputs = values.ctypes.data, speeds.ctypes.data
     _library.check(_library.cpu.zoofleet_encode_flow(flow.ctypes.data, *layout, as_halves, *outputs))
-    return file, float(np.float32(float(np.add.reduce(speeds, None)) / speeds.size))  # as `mean`, which is slower
+    # The second value is the mean flow magnitude. It equals `speeds.mean()`, but is faster to compute this way.
+    return file, float(np.float32(float(np.add.reduce(speeds, None)) / speeds.size))
 
 
 def _zeros(count: int) -> array[int]:
@@ -122,7 +137,10 @@ def _encode(kernel: Callable[..., int], first: Sequence[object], arrays: Sequenc
 
 
 def _call(kernel: Callable[..., int], arguments: Sequence[object], count: int, capacity: int) -> list[bytes]:
-    """Return the `count` strings that a kernel writes. It runs again if they exceed the capacity."""
+    """Call an encoding kernel, and split its output buffer into the `count` byte strings that it wrote.
+
+    The buffer starts at `capacity` bytes. If the kernel reports that it needs more, it runs again with a larger one.
+    """
     offsets = _zeros(count + 1)
     while True:
         buffer = np.empty(capacity, np.uint8)

@@ -1,7 +1,7 @@
 """The operators `zoofleet::nms` and `zoofleet::roi_align`, and the functions that call them.
 
-Letters in shapes: N boxes, or images of a batch, M boxes that stay, K boxes of all images, L boxes of one image, C
-channels, H and W cells of a feature map.
+Shape notation: N = boxes or images, M = kept boxes, K = boxes of all images, L = boxes of one image, C = channels,
+H and W = height and width of a feature map.
 """
 
 from __future__ import annotations
@@ -35,54 +35,57 @@ torch.library.define(
 
 
 def nms(boxes: Tensor, scores: Tensor, iou_threshold: float) -> Tensor:
-    """Suppress boxes greedily: a box goes when it overlaps a better one that stays (non-maximum suppression).
+    """Apply greedy non-maximum suppression (NMS): drop each box that overlaps a kept box with a higher score.
 
     Args:
         boxes: (N, 4), floating; x1, y1, x2, y2 in any unit.
         scores: (N,), floating, on the same device. Equal scores keep their order; NaN counts as the highest.
-        iou_threshold: a box goes when its IoU with a better box is above this; at least 0. An IoU that is NaN, as of
-            two empty boxes or of a box with a NaN coordinate, is above nothing.
+        iou_threshold: a box is dropped if its IoU with a kept box is above this; at least 0. An IoU of NaN, as for two
+            empty boxes or a NaN coordinate, never suppresses a box.
 
     Returns:
-        (M,), int64: indices of the boxes that stay, by descending score.
+        (M,), int64: indices of the kept boxes, by descending score.
 
     Raises:
-        InvalidArgumentError: shapes, dtypes, devices or threshold are not as above.
+        InvalidArgumentError: a shape, dtype or device, or the threshold, is invalid.
     """
     kept: Tensor = torch.ops.zoofleet.nms(boxes, scores, iou_threshold)
     return kept
 
 
 def batched_nms(boxes: Tensor, scores: Tensor, idxs: Tensor, iou_threshold: float) -> Tensor:
-    """Suppress boxes greedily within each class: a box goes when it overlaps a better one of its class that stays.
+    """Apply non-maximum suppression (NMS) separately within each class.
 
-    One call serves all classes, and compares coordinates as they are, at full precision.
+    One call handles all classes. It does not offset the coordinates by class, so no precision is lost.
 
     Args:
         boxes: (N, 4), floating; x1, y1, x2, y2 in any unit.
         scores: (N,), floating, on the same device. Equal scores keep their order; NaN counts as the highest.
         idxs: (N,), of an integer dtype, on the same device: the class of each box.
-        iou_threshold: a box goes when its IoU with a better box of its class is above this; at least 0. An IoU that is
-            NaN, as of two empty boxes or of a box with a NaN coordinate, is above nothing.
+        iou_threshold: a box is dropped if its IoU with a kept box of its class is above this; at least 0. An IoU of
+            NaN, as for two empty boxes or a NaN coordinate, never suppresses a box.
 
     Returns:
-        (M,), int64: indices of the boxes that stay, by descending score over all classes.
+        (M,), int64: indices of the kept boxes, by descending score over all classes.
 
     Raises:
-        InvalidArgumentError: shapes, dtypes, devices or threshold are not as above.
+        InvalidArgumentError: a shape, dtype or device, or the threshold, is invalid.
     """
     kept: Tensor = torch.ops.zoofleet.nms(boxes, scores, iou_threshold, idxs)
     return kept
 
 
 def padded_nms(boxes: Tensor, scores: Tensor, idxs: Tensor, iou_threshold: float) -> Tensor:
-    """Return the result of `batched_nms`, padded with -1 to (N,). A fixed shape needs no host synchronization."""
+    """Return the box indices that `batched_nms` keeps, padded with -1 to the number of input boxes.
+
+    The output shape does not depend on the data, so the CPU need not wait for the GPU to learn it.
+    """
     kept: Tensor = torch.ops.zoofleet.padded_nms(boxes, scores, iou_threshold, idxs)
     return kept
 
 
 def roi_align(
-    input: Tensor,  # noqa: A002 - the name users of the reference pass it under
+    input: Tensor,  # noqa: A002 - torchvision's name, which callers may pass as a keyword
     boxes: Tensor | Sequence[Tensor],
     output_size: int | tuple[int, int],
     spatial_scale: float = 1.0,
@@ -97,16 +100,16 @@ def roi_align(
             coordinate that is not finite gives zeros.
         output_size: number of bins as (height, width), or one number for both; at least 1.
         spatial_scale: factor from box coordinates to cells of the feature maps, such as 1/16.
-        sampling_ratio: samples in each bin along each axis; 0 or less for as many as the bin has cells, rounded up.
-        aligned: whether to shift boxes by half a cell, so that they meet the centres of cells; boxes are otherwise
-            taken to be at least one cell high and wide.
+        sampling_ratio: samples in each bin along each axis; 0 or less uses the bin's size in cells, rounded up.
+        aligned: whether to shift boxes by -0.5 cells, so that they align with cell centers. If False, boxes are
+            enlarged to at least 1 x 1 cell.
 
     Returns:
         (K, C, height, width) of the dtype of input, computed in float32, or in float64 for float64 input.
 
     Raises:
-        InvalidArgumentError: shapes, dtypes or devices are not as above or a batch index names no image. On a CUDA
-            device with kernels of its own the result of such a row is NaN instead.
+        InvalidArgumentError: a shape, dtype or device is invalid, or a batch index is out of range. The CUDA kernel
+            returns NaN for a box with such an index instead.
     """
     height, width = (output_size, output_size) if isinstance(output_size, int) else output_size
     if not isinstance(boxes, Tensor):
@@ -121,8 +124,10 @@ def _with_batch_index(boxes: Sequence[Tensor]) -> Tensor:
             raise InvalidArgumentError(f"boxes[{image}] has shape {tuple(each.shape)}, not (L, 4)")
     if not boxes:
         raise InvalidArgumentError("boxes is an empty list; it needs a tensor (L, 4) for each image")
-    # float32 holds every batch index; a half would stop at 2048.
-    return torch.cat([torch.nn.functional.pad(_computable(b), (1, 0), value=i) for i, b in enumerate(boxes)])  # (K, 5)
+    # Prepend each box's image index as column 0. Convert the boxes to at least float32 first, because float16
+    # represents integers exactly only up to 2048.
+    # The result is (boxes of all images, 5).
+    return torch.cat([torch.nn.functional.pad(_computable(b), (1, 0), value=i) for i, b in enumerate(boxes)])
 
 
 def _computable(tensor: Tensor) -> Tensor:
@@ -316,7 +321,8 @@ def _save_for_double_backward(ctx: Any, inputs: tuple[Any, ...], output: Tensor)
 
 
 def _roi_align_double_gradient(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-    # The gradient is linear in grad_output, so its own gradient is the pooling again.
+    # This is the gradient of `roi_align_backward`. That operator applies the transpose of the linear map `roi_align`,
+    # so its own gradient is `roi_align` again.
     (boxes,) = ctx.saved_tensors
     spatial_scale, sampling_ratio, aligned = ctx.options
     gradient = torch.ops.zoofleet.roi_align(grad, boxes, spatial_scale, *ctx.pooled, sampling_ratio, aligned)

@@ -1,6 +1,6 @@
-"""The operator `zoofleet::paste_masks_to_rle`, which writes COCO's compressed run lengths of masks over boxes.
+"""The operator `zoofleet::paste_masks_to_rle`, which converts box-relative masks to COCO's run-length encoding (RLE).
 
-Letters in shapes: N masks, M rows and columns of a mask within its box, R runs of all masks.
+Shape notation: N = masks, M = height and width of a mask within its box, R = runs of all masks.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ torch.library.define(
 
 
 def paste_masks_to_rle(masks: Tensor, boxes: Tensor, size: tuple[int, int], threshold: float = 0.5) -> list[bytes]:
-    """Encode where masks over boxes are above a threshold in their image.
+    """Paste masks into their image, threshold them, and return their run-length encodings.
 
-    The result equals that of pasting each mask into the image, comparing and encoding it, but no image is ever held.
+    The steps are fused, so the full-size masks are never allocated.
 
     Args:
         masks: (N, M, M), floating; probabilities within the box, taken as float32. A mask with a value that is not
@@ -39,7 +39,7 @@ def paste_masks_to_rle(masks: Tensor, boxes: Tensor, size: tuple[int, int], thre
         N byte strings: COCO's compressed `counts`, which pycocotools reads.
 
     Raises:
-        InvalidArgumentError: shapes, dtypes, devices, size or threshold are not as above.
+        InvalidArgumentError: a shape, dtype or device, the size or the threshold is invalid.
     """
     counts, offsets = torch.ops.zoofleet.paste_masks_to_rle(masks, boxes, *size, threshold)
     data = counts.numpy().tobytes()
@@ -47,16 +47,16 @@ def paste_masks_to_rle(masks: Tensor, boxes: Tensor, size: tuple[int, int], thre
 
 
 def pasted_extents(boxes: Tensor, side: int) -> Tensor:
-    """Return the pixels that masks with one zero on either side are stretched over.
+    """Return the pixel range that each mask covers when pasted, including a border of one zero on each side.
 
-    The zeros let a mask fade out at the edge of its box; boxes grow with it.
+    The border lets a mask fade out at the edge of its box. Each box is enlarged in the same proportion as its mask.
 
     Args:
         boxes: (N, 4), floating; x1, y1, x2, y2 in pixels.
-        side: rows and columns of a mask without the zeros.
+        side: height and width of a mask without the border.
 
     Returns:
-        (N, 4), int64: first column, first row, last column and last row, all of them covered.
+        (N, 4), int64: first column, first row, last column and last row, all inclusive.
     """
     center = (boxes[:, :2] + boxes[:, 2:]) * 0.5
     half = (boxes[:, 2:] - boxes[:, :2]) * (0.5 * (side + 2) / side)
@@ -84,30 +84,40 @@ def _check(masks: Tensor, boxes: Tensor, height: int, width: int, threshold: flo
 def _paste_masks_to_rle(
     masks: Tensor, boxes: Tensor, height: int, width: int, threshold: float
 ) -> tuple[Tensor, Tensor]:
-    """Return the `counts` of all masks, uint8, and their offsets in there, int64 (N + 1,): both on the CPU."""
+    """Implement the operator: paste the masks into a `height` x `width` image and run-length encode them.
+
+    Return two CPU tensors: the encoded bytes of all masks, concatenated, and int64 offsets into them. Mask i is
+    `data[offsets[i] : offsets[i + 1]]`.
+    """
     _check(masks, boxes, height, width, threshold)
     if _cuda.lacks_kernels(masks):
         masks, boxes = masks.cpu(), boxes.cpu()
     count, side = masks.shape[:2]
     masks = masks.float().contiguous()
     finite = masks.isfinite().flatten(1).all(dim=1)
-    # A single pixel outside the image stands for a mask that is not there.
+    # `extents` holds the first and last column and row that each mask covers. For a mask with NaN or infinite values,
+    # set them all to -1, a pixel outside the image, so that the mask is encoded as empty.
     extents = pasted_extents(boxes, side).where(finite[:, None], -1).contiguous()
     params = _library.PasteParams(count, side, height, width, threshold)
     arguments = (ctypes.byref(params), masks.data_ptr(), extents.data_ptr())
     if (kernels := _cuda.kernels(masks.device)) is not None:
         return compress_runs(*_runs_on_cuda(kernels, arguments, masks, count, width))
-    # Room for some runs in each column; masks that need more are encoded twice.
+    # Start with an output buffer of about 4 bytes per image column for each mask. If that is too small, `_encode`
+    # retries with a larger one.
     return _encode(_library.cpu.zoofleet_paste_masks_to_rle, arguments, count, count * (4 * width + 16))
 
 
 def _runs_on_cuda(
     kernels: _cuda.Kernels, arguments: tuple[object, ...], masks: Tensor, count: int, width: int
 ) -> tuple[Tensor, Tensor]:
-    """Return the ends (R,) of the runs of all masks, and how many of them each mask has, (N,)."""
+    """Paste the masks on the GPU, and find their runs: stretches of equal pixels in column-major order.
+
+    Return the pixel offset at which each run ends, for all masks concatenated, and the number of runs in each mask. The
+    kernel runs twice: first to count the value changes in each column, then to write their positions.
+    """
     changes = masks.new_empty(count, width, dtype=torch.int64)
     kernels.enqueue("zoofleet_paste_masks_runs_cuda", *arguments, changes.data_ptr(), None)
-    runs = changes.sum(dim=1) + 1  # (N,)
+    runs = changes.sum(dim=1) + 1  # A mask has one more run than it has value changes.
     sums = changes.flatten().cumsum(0)
     ends = sums.new_zeros(int(runs.sum()))
     kernels.enqueue("zoofleet_paste_masks_runs_cuda", *arguments, sums.data_ptr(), ends.data_ptr())
@@ -115,24 +125,28 @@ def _runs_on_cuda(
 
 
 def compress_runs(ends: Tensor, runs: Tensor) -> tuple[Tensor, Tensor]:
-    """Compress runs that are given by where they end.
+    """Convert the end positions of runs to COCO's compressed RLE.
 
     Args:
-        ends: (R,), int64, on any device: where the runs of each mask end, one mask after the other, counted in pixels
-            from the mask's first, column by column.
+        ends: (R,), int64, on any device: the end position of each run, mask after mask. Positions are pixel offsets
+            within the mask, in column-major order.
         runs: (N,), int64: how many runs each mask has, at least 1.
 
     Returns:
-        The `counts` of all masks, uint8, and their offsets in there, int64 (N + 1,): both on the CPU.
+        The concatenated RLE `counts` (uint8) and each mask's offset (int64, N + 1), both on the CPU.
     """
     ends, runs = ends.cpu(), runs.cpu()
     kernel, arguments = _library.cpu.zoofleet_compress_runs, (ends.data_ptr(), runs.data_ptr(), len(runs))
-    # Most runs are shorter than 1024 pixels, or differ by less from the run two before: two characters.
+    # Start with two bytes per run. COCO stores a run's length, or its difference from the run two before, and most of
+    # these values are small.
     return _encode(kernel, arguments, len(runs), 2 * len(ends))
 
 
 def _encode(kernel: Callable[..., int], arguments: tuple[object, ...], count: int, room: int) -> tuple[Tensor, Tensor]:
-    """Call a kernel that writes `counts`, again where they need more than `room` bytes."""
+    """Call a run-length encoding kernel, and return the encoded bytes and the offsets of the `count` masks in them.
+
+    The output buffer starts at `room` bytes. If that is too small, the kernel runs again with a larger one.
+    """
     offsets = torch.empty(count + 1, dtype=torch.int64)
     while True:
         counts = torch.empty(room, dtype=torch.uint8)

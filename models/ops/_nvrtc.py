@@ -1,6 +1,6 @@
-"""Compiles the CUDA kernels on the machine that runs them, with the NVRTC that torch's CUDA wheels bring.
+"""Compiles the CUDA kernels at run time, with the NVRTC library that comes with torch's CUDA wheels.
 
-What was compiled is kept on disk under a key of the sources, the architecture, the options and NVRTC's version.
+The results are cached on disk, keyed by the sources, architecture, options and NVRTC version.
 """
 
 from __future__ import annotations
@@ -23,12 +23,16 @@ from zoofleet.errors import KernelLibraryError
 
 __all__ = ["Compiler", "Program", "cache_folder", "compile_cached", "find_compiler"]
 
-# As csrc/CMakeLists.txt has it, but that NVRTC refuses functions for the host.
+# The compiler options. The first two match csrc/CMakeLists.txt. The last makes functions without a `__device__`
+# annotation count as device code, because NVRTC rejects host functions.
 _OPTIONS: Final = ("--std=c++17", "--fmad=false", "--device-as-default-execution-space")
 _MAIN: Final = "kernels.cu"
 _STANDARD: Final = "nvrtc_std.h"
 _STANDARD_NAMES: Final = ("cmath", "cstdint", "stddef.h", "stdint.h")
-"""Standard headers that the sources include, for each of which NVRTC gets `nvrtc_std.h`."""
+"""The standard C and C++ headers that the kernel sources include.
+
+NVRTC has no standard library, so it is given the contents of our `nvrtc_std.h` under each of these names.
+"""
 
 _DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
@@ -47,7 +51,7 @@ class Program:
 
     @classmethod
     def read(cls, folder: Path) -> Program:
-        """Read the sources that lie in a folder.
+        """Read the kernel sources from a folder.
 
         Raises:
             OSError: one of them cannot be read.
@@ -68,12 +72,13 @@ class Compiler:
         version: major and minor.
 
     Raises:
-        KernelLibraryError: it does not load.
+        KernelLibraryError: the library cannot be loaded.
     """
 
     def __init__(self, path: str) -> None:
         try:
-            # NVRTC opens this one by its bare name, which the linker finds only once it is loaded.
+            # Preload the builtins library: NVRTC opens it by file name only, which the dynamic linker would not find
+            # otherwise.
             for builtins in sorted(Path(path).parent.glob("libnvrtc-builtins.so.*")) if "/" in path else ():
                 ctypes.CDLL(str(builtins))
             self._nvrtc = ctypes.CDLL(path)
@@ -89,7 +94,7 @@ class Compiler:
             raise KernelLibraryError(f"NVRTC: {self._nvrtc.nvrtcGetErrorString(result).decode()}")
 
     def architectures(self) -> list[int]:
-        """Return the compute capabilities that it compiles for, such as 90 for 9.0, ascending."""
+        """Return the supported compute capabilities in ascending order, such as 90 for 9.0."""
         count = c_int()
         self._check(self._nvrtc.nvrtcGetNumSupportedArchs(ctypes.byref(count)))
         found = (c_int * count.value)()
@@ -97,13 +102,16 @@ class Compiler:
         return sorted(found)
 
     def target(self, capability: int) -> str:
-        """Return the architecture to compile for: the device's own, or, for a newer one, PTX that its driver compiles.
+        """Return the architecture to compile for, such as `sm_90` for a device with compute capability 9.0.
+
+        If this NVRTC does not support the device, return the closest older virtual architecture, such as `compute_89`.
+        That produces PTX, which the driver compiles for the device.
 
         Args:
             capability: the device's compute capability, such as 90 for 9.0.
 
         Raises:
-            KernelLibraryError: the device is older than all that this NVRTC knows.
+            KernelLibraryError: the device is older than every architecture that this NVRTC supports.
         """
         older = [each for each in self.architectures() if each <= capability]
         if not older:
@@ -143,17 +151,17 @@ class Compiler:
 
 
 def find_compiler(cuda_version: str | None) -> Compiler:
-    """Return the NVRTC that belongs to torch's CUDA, or else any that loads.
+    """Return the NVRTC that matches torch's CUDA version, or else any NVRTC that loads.
 
     Args:
-        cuda_version: torch's, such as "13.0"; None where torch has none.
+        cuda_version: torch's CUDA version, such as "13.0"; None for a build without CUDA.
 
     Raises:
-        KernelLibraryError: none is there. The message lists the paths tried.
+        KernelLibraryError: no NVRTC could be loaded. The message lists the paths tried.
     """
     major = (cuda_version or "").partition(".")[0]
     paths = list(dict.fromkeys(map(str, _libraries())))
-    # The driver certainly runs what torch's own version makes.
+    # Try torch's CUDA major version first, because the driver is known to support it.
     paths.sort(key=lambda path: not re.search(rf"\.so\.{major}(\.|$)", path) if major else False)
     causes = []
     for path in paths:
@@ -166,7 +174,7 @@ def find_compiler(cuda_version: str | None) -> Compiler:
 
 
 def _libraries() -> Iterator[Path | str]:
-    """Yield where an NVRTC may be: in wheels beside torch, in torch's own, then where the dynamic linker looks."""
+    """Yield candidate NVRTC libraries: from NVIDIA's wheels, from torch's wheel, then names for the dynamic linker."""
     folders = dict.fromkeys([*sys.path, sysconfig.get_path("purelib"), sysconfig.get_path("platlib")])
     for folder in map(Path, filter(None, folders)):
         for pattern in ("nvidia/*/lib/libnvrtc.so.*", "torch/lib/libnvrtc*.so*"):
@@ -180,7 +188,7 @@ def cache_folder() -> Path:
 
 
 def compile_cached(compiler: Compiler, program: Program, target: str, folder: Path) -> bytes:
-    """Compile, or take what was compiled before from a folder; an entry there that is not whole is made anew.
+    """Return the compiled code from the cache in `folder`. Compile it if the entry is missing or corrupt.
 
     Raises:
         KernelLibraryError: the sources do not compile.
@@ -191,7 +199,8 @@ def compile_cached(compiler: Compiler, program: Program, target: str, folder: Pa
         if hashlib.sha256(entry[_DIGEST_BYTES:]).digest() == entry[:_DIGEST_BYTES]:
             return entry[_DIGEST_BYTES:]
     code = compiler.compile(program, target)
-    with contextlib.suppress(OSError):  # a disk that is full or read-only costs the next start a few seconds
+    # Ignore a failure to write the cache, such as on a full or read-only disk. The next process compiles again.
+    with contextlib.suppress(OSError):
         _write(path, hashlib.sha256(code).digest() + code)
     return code
 
@@ -208,7 +217,7 @@ def _key(parts: Sequence[bytes], target: str, version: tuple[int, int]) -> str:
 
 
 def _write(path: Path, data: bytes) -> None:
-    """Write a file that readers see whole or not at all."""
+    """Write a file atomically."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         try:

@@ -1,6 +1,6 @@
-"""The operators again, as plain loops: slow, and what the kernels are tested against.
+"""Slow reference implementations of the operators, in plain loops, for testing the kernels.
 
-Letters in shapes: N boxes, K boxes of all images, C channels, H and W pixels.
+Shape notation: N = boxes, K = boxes of all images, C = channels, H and W = height and width in pixels.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ __all__ = [
 
 
 def nms(boxes: Tensor, scores: Tensor, iou_threshold: float, idxs: Tensor | None = None) -> Tensor:
-    """Compute `zoofleet::nms` in the arithmetic of the dtype of boxes."""
+    """Apply non-maximum suppression in a plain loop, as a reference for testing the `zoofleet::nms` kernel."""
     x1, y1, x2, y2 = boxes.unbind(1)
-    areas = (x2 - x1) * (y2 - y1)  # (N,)
+    areas = (x2 - x1) * (y2 - y1)  # (boxes,)
     gone = torch.zeros(len(boxes), dtype=torch.bool)
     keep = []
     for i in scores.sort(descending=True, stable=True).indices.tolist():
@@ -54,7 +54,7 @@ def roi_align(
     sampling_ratio: int,
     aligned: bool,
 ) -> Tensor:
-    """Compute `zoofleet::roi_align`, differentiably, with positions in double."""
+    """Compute RoIAlign in plain, differentiable loops, as a reference for testing the `zoofleet::roi_align` kernel."""
     pooled = []
     for index, *box in boxes.tolist():
         image = features[int(index)]
@@ -71,7 +71,8 @@ def roi_align(
                 pooled.append(total / max(len(row) * len(column), 1))
     if not pooled:
         return features.new_zeros(len(boxes), features.shape[1], pooled_height, pooled_width)
-    bins = torch.stack(pooled).reshape(len(boxes), pooled_height, pooled_width, -1)  # (K, height, width, C)
+    # Split the flat list of bins by box, row and column: (boxes, pooled_height, pooled_width, channels).
+    bins = torch.stack(pooled).reshape(len(boxes), pooled_height, pooled_width, -1)
     return bins.permute(0, 3, 1, 2)
 
 
@@ -97,7 +98,10 @@ def _bilinear(image: Tensor, y: float, x: float) -> Tensor:
 
 
 def paste_masks_to_rle(masks: Tensor, boxes: Tensor, size: tuple[int, int], threshold: float = 0.5) -> list[bytes]:
-    """Compute `zoofleet::paste_masks_to_rle` pixel by pixel, with the roundings of float32."""
+    """Paste masks into an image and run-length encode them pixel by pixel, as a reference for testing the kernel.
+
+    Each step rounds to float32, as the kernel `zoofleet::paste_masks_to_rle` does, so that the results match exactly.
+    """
     height, width = size
     side = masks.shape[1]
     encoded = []
@@ -119,7 +123,11 @@ def _float32(value: float) -> float:
 
 
 def _stretched(low: Tensor, high: Tensor, length: int, side: int) -> dict[int, list[tuple[int, float]]]:
-    """Return, for each pixel of an axis that a mask covers, the samples that it lies between and their weights."""
+    """Return the linear interpolation weights that stretch a mask over its box, along one axis.
+
+    The mask has `side` cells, the box spans `low` to `high`, and the image is `length` pixels long. The result maps
+    each covered image pixel to the (mask cell index, weight) pairs that give its value.
+    """
     center, half = (low + high) * 0.5, (high - low) * (0.5 * (side + 2) / side)
     first, last = int((center - half).long()), int((center + half).long())
     span = max(last - first + 1, 1)
@@ -136,7 +144,11 @@ def _stretched(low: Tensor, high: Tensor, length: int, side: int) -> dict[int, l
 def prototype_mask(
     prototypes: Tensor, size: tuple[int, int], edges: Sequence[float], coefficients: Tensor, box: Sequence[float]
 ) -> Tensor:
-    """Return the logits (H, W) of one mask of `prototype_masks`, with -1 outside its box."""
+    """Compute one instance mask's logits at the image `size`, as a reference for testing `prototype_masks`.
+
+    The logits are the sum of the basis masks `prototypes`, weighted by `coefficients`. The area `edges` (x0, y0, x1,
+    y1) of that sum is resized to the image, and pixels outside `box` are set to -1.
+    """
     factor = next((each for each in (1, 2) if all((edge * each).is_integer() for edge in edges)), 4)
     logits: Tensor = torch.tensordot(coefficients, prototypes, 1)
     for (start, end), length in zip((edges[1::2], edges[::2]), size, strict=True):
@@ -147,7 +159,10 @@ def prototype_mask(
 
 
 def _sampled(values: Tensor, pixels: int, origin: float, step: float) -> Tensor:
-    """Interpolate rows at the centers of pixels that are `step` rows high. Pixel 0 begins at row `origin`."""
+    """Resample rows by linear interpolation at the centers of output pixels.
+
+    Each output pixel is `step` input rows high, and the first one begins at input row `origin`.
+    """
     positions = (origin + (torch.arange(pixels) + 0.5) * step - 0.5).clamp(0, len(values) - 1)
     below = positions.long()
     above = (below + 1).clamp(max=len(values) - 1)
@@ -155,9 +170,10 @@ def _sampled(values: Tensor, pixels: int, origin: float, step: float) -> Tensor:
 
 
 def resize(image: Tensor, size: tuple[int, int], bicubic: bool) -> Tensor:
-    """Resize as `zoofleet::resize_normalize` does: uint8 (H, W, 3) to uint8 (height, width, 3)."""
+    """Resize uint8 (H, W, 3) to (*size, 3) with Pillow's fixed-point filters, as a reference for the resize kernel."""
     narrow = [[_weighed(taps, row) for taps in _filter_taps(len(row), size[1], bicubic)] for row in image.tolist()]
-    columns = [list(column) for column in zip(*narrow, strict=True)]  # (width, H, 3)
+    # Transpose, so that the height can be resized like the width: (new width, original height, 3).
+    columns = [list(column) for column in zip(*narrow, strict=True)]
     done = [[_weighed(taps, column) for column in columns] for taps in _filter_taps(len(narrow), size[0], bicubic)]
     return torch.tensor(done, dtype=torch.uint8)
 
@@ -189,19 +205,27 @@ def _filter_taps(full: int, out: int, bicubic: bool) -> list[dict[int, int]]:
 
 
 def upsampled_argmax(logits: Tensor, size: tuple[int, int]) -> Tensor:
-    """Compute `zoofleet::upsampled_argmax` by torch's own operators: uint8 (height, width) from (C, H, W)."""
+    """Upsample logits (classes, H, W) bilinearly to `size`, and return each pixel's best class as uint8.
+
+    This uses standard torch operators, as a reference for testing the `zoofleet::upsampled_argmax` kernel.
+    """
     height, _ = size
     rows = logits.shape[1]
-    source = ((torch.arange(height) + 0.5) * (rows / height) - 0.5).clamp(min=0)  # row in `logits` of each output row
+    # The fractional row of `logits` that each output row is interpolated at.
+    source = ((torch.arange(height) + 0.5) * (rows / height) - 0.5).clamp(min=0)
     above = source.long().clamp(max=rows - 1)
     below = (above + 1).clamp(max=rows - 1)
-    mixed = torch.lerp(logits[:, above], logits[:, below], (source - above)[:, None])  # (C, height, W)
+    # Interpolate between rows first: (classes, output height, input width).
+    mixed = torch.lerp(logits[:, above], logits[:, below], (source - above)[:, None])
     wide = functional.interpolate(mixed[None], size, mode="bilinear", align_corners=False)[0]
     return wide.argmax(dim=0).byte()
 
 
 def correlation_lookup(features1: Tensor, features2: Tensor, coords: Tensor, radius: int) -> Tensor:
-    """Compute `zoofleet::correlation_lookup`, differentiably by the features and the coordinates."""
+    """Compute RAFT's correlation lookup in plain loops, as a reference for testing `zoofleet::correlation_lookup`.
+
+    The result is differentiable with respect to the features and the coordinates.
+    """
     n, h, w, _ = features1.shape
     found = []
     for image in range(n):

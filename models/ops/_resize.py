@@ -1,6 +1,6 @@
-"""The operator `zoofleet::resize_normalize`: from the bytes of an image to what a model takes, in one go.
+"""The operator `zoofleet::resize_normalize`, which turns a uint8 image into a model input in one call.
 
-Letters in shapes: H and W pixels of the image.
+Shape notation: H and W = height and width in pixels of the image.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ def resize_normalize(
     interpolation: Literal["bilinear", "bicubic"] = "bilinear",
     dtype: torch.dtype = torch.float32,
 ) -> Tensor:
-    """Resize an image as Pillow does, to the last bit, crop it, scale it to [0, 1] and normalise it.
+    """Resize an image bit-exactly like Pillow, then crop it, scale it to [0, 1] and normalize it.
 
-    The width is changed first. So does Pillow, but for versions from 13 on where the height loses more than twice as
-    many pixels as the width.
+    The width is resized first. Pillow does the same, except that Pillow 13 and later start with the height if it loses
+    more than twice as many pixels as the width.
 
     Args:
         image: RGB Pillow image, or uint8 (H, W, 3); not empty.
-        size: (height, width) to resize to, at least 1; antialiased where that is smaller.
-        crop: (top, left, height, width) in pixels of the resized image; what lies outside of it is black.
+        size: (height, width) to resize to, at least 1. Downscaling is antialiased.
+        crop: (top, left, height, width) in pixels of the resized image. Areas outside the image are black.
         mean: mean of each of R, G and B, for values in [0, 1].
         std: standard deviation of each of R, G and B.
         interpolation: the filter, `bilinear` or `bicubic`.
@@ -57,7 +57,7 @@ def resize_normalize(
         (3, height, width) of the crop, on the image's device.
 
     Raises:
-        InvalidArgumentError: an argument is not as above.
+        InvalidArgumentError: an argument does not meet these requirements.
     """
     bicubic = interpolation == "bicubic"
     if interpolation not in ("bilinear", "bicubic"):
@@ -71,19 +71,21 @@ def resize_normalize(
     else:
         if image.mode != "RGB":
             raise InvalidArgumentError(f"a Pillow image of mode {image.mode!r}, not 'RGB'")
-        # Pillow takes longer to hand pixels out than they take to be resized: only those that the crop needs.
+        # Copying pixels out of Pillow is slower than resizing them, so copy only the region that the crop needs.
         full_size = (image.height, image.width)
         rows, columns = _plan(full_size, size, crop, bicubic)
         origin = (rows.begin, columns.begin)
         part = image.crop((columns.begin, rows.begin, columns.end, rows.end))
-        image = torch.from_numpy(np.require(part, np.uint8, "W"))  # (h, w, 3), copied only where it is read-only
+        # Convert the region to a (height, width, 3) tensor. "W" copies the array if it is read-only, because torch
+        # needs a writable one.
+        image = torch.from_numpy(np.require(part, np.uint8, "W"))
     done: Tensor = torch.ops.zoofleet.resize_normalize(image, origin, full_size, size, crop, bicubic, table)
     return done
 
 
 @lru_cache(maxsize=64)
 def _table(mean: tuple[float, ...], std: tuple[float, ...], dtype: torch.dtype) -> Tensor:
-    """Return the normalised value of each byte in each channel, (3, 256)."""
+    """Return the lookup table (3, 256) of the normalized value for each channel and byte value."""
     if len(mean) != 3 or len(std) != 3:
         raise InvalidArgumentError(f"mean is {mean} and std {std}, not three numbers each")
     levels = torch.arange(256).float().div(255)
@@ -92,13 +94,13 @@ def _table(mean: tuple[float, ...], std: tuple[float, ...], dtype: torch.dtype) 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Taps:
-    """What output pixels along one axis read.
+    """The resampling filter along one axis: the input pixels and weights for each output pixel.
 
     Attributes:
-        firsts: the first pixel that each output pixel reads.
-        weights: for each output pixel the weights of the pixels from that one on, as multiples of 2**-22.
-        begin: the first pixel that any of them reads.
-        end: the pixel after the last that any of them reads.
+        firsts: the first input pixel that each output pixel reads.
+        weights: for each output pixel, the weights of consecutive input pixels, in fixed point with 22 fractional bits.
+        begin: the first input pixel that any output pixel reads.
+        end: one past the last input pixel that any output pixel reads.
     """
 
     firsts: npt.NDArray[np.int32]
@@ -109,7 +111,10 @@ class _Taps:
 
 @lru_cache(maxsize=64)
 def _taps(full: int, out: int, start: int, count: int, bicubic: bool) -> _Taps:
-    """Return what output pixels [start, start + count) read when `full` pixels become `out`, in Pillow's arithmetic."""
+    """Return Pillow's resampling weights for resizing one axis from `full` to `out` pixels.
+
+    Only the output pixels [start, start + count) are included.
+    """
     axis, kernel = _library.ResizeAxis(full, out, start, count, bicubic), _library.cpu.zoofleet_resize_axis_taps
     width = kernel(axis, None, None)
     firsts, weights = np.empty(count, np.int32), np.empty((count, width), np.int32)
@@ -119,7 +124,10 @@ def _taps(full: int, out: int, start: int, count: int, bicubic: bool) -> _Taps:
 
 
 def _plan(full_size: Sequence[int], size: Sequence[int], crop: Sequence[int], bicubic: bool) -> tuple[_Taps, _Taps]:
-    """Return what the rows and what the columns of the crop read."""
+    """Validate a resize from `full_size` to `size`, and return its vertical and horizontal filter weights.
+
+    Weights are computed only for the output pixels inside `crop`, which is (top, left, height, width).
+    """
     if len(size) != 2 or min(size) < 1 or max(size) >= 1 << 31:
         raise InvalidArgumentError(f"size is {tuple(size)}, not two numbers of at least 1")
     if len(crop) != 4 or min(crop[2:]) < 0:

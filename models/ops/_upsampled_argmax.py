@@ -1,6 +1,7 @@
-"""The operator `zoofleet::upsampled_argmax`: from a segmenter's logits to the label of each pixel of an image.
+"""The operator `zoofleet::upsampled_argmax`, which turns low-resolution segmentation logits into a label map.
 
-Letters in shapes: C categories, h and w rows and columns of the logits, H and W pixels of the image.
+Shape notation: C = categories, h and w = height and width of the logits, H and W = height and width in pixels of the
+image.
 """
 
 from __future__ import annotations
@@ -22,26 +23,25 @@ __all__ = ["upsampled_argmax"]
 torch.library.define("zoofleet::upsampled_argmax", "(Tensor logits, int height, int width) -> Tensor")
 
 _MOST_CATEGORIES: Final = 256
-"""What a byte counts."""
+"""The maximum number of categories, because labels are stored as uint8."""
 
 
 def upsampled_argmax(logits: Tensor, size: tuple[int, int]) -> Tensor:
-    """Return the best category of each pixel after the bilinear interpolation of logits to an image's size.
+    """Upsample logits bilinearly to an image's size, and return the highest-scoring category of each pixel.
 
-    The result equals that of `torch.lerp` between rows, `interpolate` between columns and `argmax`, but the logits of
-    the image are never held: those of a photograph of 50 megapixels would take 4 GB.
+    The result equals `torch.lerp` between rows, `interpolate` between columns and then `argmax`. The upsampled logits
+    are never allocated: for a 50-megapixel photo, they would take 4 GB.
 
     Args:
-        logits: (C, h, w), floating, taken as float32; C at most 256, none of the sizes 0. In memory either each
-            category's map lies in one piece or, as in channels-last batches, each cell's categories do; otherwise they
-            are copied first.
+        logits: (C, h, w), floating, converted to float32. C is at most 256, and no dimension is empty. They are copied
+            unless they are contiguous or channels-last.
         size: H and W of the image.
 
     Returns:
-        (H, W), uint8, on the device of the logits. Of equal categories the first counts, and NaN is the highest.
+        (H, W), uint8, on the device of the logits. Ties go to the first category, and NaN counts as the highest.
 
     Raises:
-        InvalidArgumentError: shape, dtype or size are not as above.
+        InvalidArgumentError: the shape, dtype or size is invalid.
     """
     labels: Tensor = torch.ops.zoofleet.upsampled_argmax(logits, *size)
     return labels
@@ -64,7 +64,10 @@ _Floats = npt.NDArray[np.float32]
 
 @lru_cache(maxsize=64)
 def _rows(full: int, out: int) -> tuple[npt.NDArray[np.int32], _Floats]:
-    """Return the row above each output row, and the weight of the row below, in float32 step by step."""
+    """Return the tables for linearly resizing `full` rows to `out` rows, computed in float32.
+
+    For each output row, they hold the index of the input row above it, and the weight of the input row below it.
+    """
     half = np.float32(0.5)
     source = ((np.arange(out, dtype=np.float32) + half) * np.float32(full / max(out, 1)) - half).clip(min=0)
     above = source.astype(np.int32).clip(max=full - 1)
@@ -73,10 +76,13 @@ def _rows(full: int, out: int) -> tuple[npt.NDArray[np.int32], _Floats]:
 
 @lru_cache(maxsize=64)
 def _columns(full: int, out: int) -> tuple[npt.NDArray[np.int32], _Floats, _Floats]:
-    """Return the column left of each output column, and the weights of that and of the next, as `interpolate` has them.
+    """Return the tables for linearly resizing `full` columns to `out` columns, exactly as `F.interpolate` does.
 
-    It computes a position by one fused multiply-add in float32, which is what double gives when it is rounded at the
-    end, since the product of two floats fits into it.
+    For each output column, they hold the index of the input column to its left, and the weights of that column and the
+    next.
+
+    `interpolate` computes each position with one fused multiply-add in float32. Computing in float64 and rounding once
+    reproduces that, because the product of two float32 values is exact in float64.
     """
     scale = np.float32(full) / np.float32(max(out, 1))
     center = np.arange(out, dtype=np.float32) + np.float32(0.5)
@@ -98,7 +104,9 @@ def _upsampled_argmax(logits: Tensor, height: int, width: int) -> Tensor:
         logits = logits.contiguous()
     output = torch.empty(height, width, dtype=torch.uint8, device=logits.device)
     tables = (*_rows(logits.shape[1], height), *_columns(logits.shape[2], width))
-    packed = torch.from_numpy(np.concatenate([table.view(np.int32) for table in tables]))  # for a single copy
+    # Pack the interpolation tables into one tensor, so that a single copy moves them to the device. The float32 tables
+    # are reinterpreted as int32, not converted.
+    packed = torch.from_numpy(np.concatenate([table.view(np.int32) for table in tables]))
     arrays = torch.split(_cuda.upload(packed, logits.device), [len(table) for table in tables])
     taps = _library.ArgmaxTaps(*(array.data_ptr() for array in arrays))
     params = _library.ArgmaxParams(*logits.shape, height, width, interleaved)

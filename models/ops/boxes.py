@@ -1,6 +1,6 @@
-"""Arithmetic on boxes x1, y1, x2, y2.
+"""Operations on boxes in the format (x1, y1, x2, y2).
 
-Letters in shapes: N boxes or masks, M boxes of a second set or that are kept, H and W pixels.
+Shape notation: N = boxes or masks, M = boxes in a second set or kept boxes, H and W = height and width in pixels.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ __all__ = [
 
 
 def _upcast(boxes: Tensor) -> Tensor:
-    """Return boxes in a dtype in which products of coordinates do not overflow: a half ends at 65,504."""
+    """Convert boxes to a dtype in which areas do not overflow. float16 overflows above 65,504."""
     if boxes.is_floating_point():
         return boxes if boxes.dtype in (torch.float32, torch.float64) else boxes.float()
     return boxes.long()
@@ -59,7 +59,7 @@ def box_iou(boxes1: Tensor, boxes2: Tensor) -> Tensor:
 
 
 def generalized_box_iou(boxes1: Tensor, boxes2: Tensor) -> Tensor:
-    """Compute the generalised intersection over union of each pair of boxes.
+    """Compute the generalized intersection over union of each pair of boxes.
 
     Source: Rezatofighi et al., "Generalized Intersection over Union", arXiv:1902.09630, algorithm 1.
 
@@ -70,20 +70,22 @@ def generalized_box_iou(boxes1: Tensor, boxes2: Tensor) -> Tensor:
     Returns:
         (N, M), floating, in [-1, 1] where x1 <= x2 and y1 <= y2; NaN for a pair of empty boxes.
     """
-    first, second = _upcast(boxes1)[:, None], _upcast(boxes2)[None]  # (N, 1, 4), (1, M, 4)
+    # Add axes so that all pairs broadcast: (len(boxes1), 1, 4) and (1, len(boxes2), 4).
+    first, second = _upcast(boxes1)[:, None], _upcast(boxes2)[None]
     intersection, union = _intersection_and_union(boxes1, boxes2)
-    low = torch.minimum(first[..., :2], second[..., :2])  # (N, M, 2)
-    high = torch.maximum(first[..., 2:], second[..., 2:])  # (N, M, 2)
-    around = (high - low).prod(-1)  # (N, M)
+    low = torch.minimum(first[..., :2], second[..., :2])  # top left corner of the box that encloses each pair
+    high = torch.maximum(first[..., 2:], second[..., 2:])  # bottom right corner of the enclosing box
+    around = (high - low).prod(-1)  # area of the enclosing box: (len(boxes1), len(boxes2))
     return intersection / union - (around - union) / around
 
 
 def _intersection_and_union(boxes1: Tensor, boxes2: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the area that both boxes of each pair cover, and the area that at least one covers: (N, M) each."""
-    first, second = _upcast(boxes1)[:, None], _upcast(boxes2)[None]  # (N, 1, 4), (1, M, 4)
-    low = torch.maximum(first[..., :2], second[..., :2])  # (N, M, 2)
-    high = torch.minimum(first[..., 2:], second[..., 2:])  # (N, M, 2)
-    intersection = (high - low).clamp(min=0).prod(-1)  # (N, M)
+    """Return the intersection and union areas of each pair of boxes, each of shape (len(boxes1), len(boxes2))."""
+    # Add axes so that all pairs broadcast: (len(boxes1), 1, 4) and (1, len(boxes2), 4).
+    first, second = _upcast(boxes1)[:, None], _upcast(boxes2)[None]
+    low = torch.maximum(first[..., :2], second[..., :2])  # top left corner of each pair's intersection
+    high = torch.minimum(first[..., 2:], second[..., 2:])  # bottom right corner of the intersection
+    intersection = (high - low).clamp(min=0).prod(-1)  # (len(boxes1), len(boxes2))
     return intersection, box_area(boxes1)[:, None] + box_area(boxes2) - intersection
 
 
@@ -92,15 +94,15 @@ def box_convert(boxes: Tensor, in_fmt: str, out_fmt: str) -> Tensor:
 
     Args:
         boxes: (..., 4), in the format `in_fmt`.
-        in_fmt: `xyxy` for two corners, `xywh` for the first corner with width and height, `cxcywh` for the centre with
+        in_fmt: `xyxy` for two corners, `xywh` for the first corner with width and height, `cxcywh` for the center with
             width and height.
         out_fmt: one of the same three.
 
     Returns:
-        Boxes of the same shape, in the format `out_fmt`; a copy also where the two formats are the same.
+        A new tensor of the same shape in the format `out_fmt`, even if the two formats are the same.
 
     Raises:
-        InvalidArgumentError: a format is something else.
+        InvalidArgumentError: a format is unknown.
     """
     for fmt in (in_fmt, out_fmt):
         if fmt not in ("xyxy", "xywh", "cxcywh"):
@@ -118,10 +120,10 @@ def box_convert(boxes: Tensor, in_fmt: str, out_fmt: str) -> Tensor:
 
 
 def masks_to_boxes(masks: Tensor) -> Tensor:
-    """Find the boxes around masks.
+    """Compute the bounding box of each mask.
 
     Args:
-        masks: (N, H, W), of any dtype; a pixel belongs to the object where it is not 0. None may be empty.
+        masks: (N, H, W), of any dtype. Nonzero pixels belong to the object, and each mask must have at least one.
 
     Returns:
         (N, 4), float32: the first and the last column and row of each object, as x1, y1, x2, y2.
@@ -139,7 +141,7 @@ def masks_to_boxes(masks: Tensor) -> Tensor:
 
 
 def clip_boxes_to_image(boxes: Tensor, size: tuple[int, int]) -> Tensor:
-    """Move each corner to the nearest point of the image.
+    """Clip boxes to the bounds of an image.
 
     Args:
         boxes: (..., 4), in pixels.
@@ -155,14 +157,14 @@ def clip_boxes_to_image(boxes: Tensor, size: tuple[int, int]) -> Tensor:
 
 
 def remove_small_boxes(boxes: Tensor, min_size: float) -> Tensor:
-    """Find the boxes that are not small.
+    """Return the indices of the boxes whose width and height are both at least `min_size`.
 
     Args:
         boxes: (N, 4), in pixels.
-        min_size: least length in pixels of both sides of a box that is kept.
+        min_size: minimum width and height in pixels.
 
     Returns:
         (M,), int64: the indices of these boxes, ascending.
     """
     x1, y1, x2, y2 = boxes.unbind(-1)
-    return ((x2 - x1 >= min_size) & (y2 - y1 >= min_size)).nonzero().squeeze(1)  # (M,)
+    return ((x2 - x1 >= min_size) & (y2 - y1 >= min_size)).nonzero().squeeze(1)  # (kept boxes,)

@@ -1,9 +1,9 @@
-"""Feature pyramids, which carry what coarse feature maps mean down to the fine ones.
+"""Feature pyramid networks (FPN), which pass semantic information from coarse feature maps down to fine ones.
 
 Source: Lin et al., "Feature Pyramid Networks for Object Detection", arXiv:1612.03144.
 
-Letters in shapes: N images, C channels of the pyramid, C_i channels of input level i, H_i and W_i cells of level i, H
-and W cells of the coarsest level.
+Shape notation: N = images, C = channels of the pyramid, C_i = channels of input level i, H_i and W_i = height and width
+of level i, H and W = height and width of the coarsest level.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ["ExtraFPNBlock", "FeaturePyramidNetwork", "LastLevelMaxPool", "LastLe
 
 
 class ExtraFPNBlock(nn.Module):
-    """The base class of what adds coarser levels to a pyramid."""
+    """Base class of the blocks that add coarser levels to a pyramid."""
 
     @abstractmethod
     def forward(self, levels: Mapping[str, Tensor], inputs: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -36,10 +36,10 @@ class ExtraFPNBlock(nn.Module):
 
 
 class LastLevelMaxPool(ExtraFPNBlock):
-    """Adds one level, named `pool`: every second cell of the coarsest one, for the proposals of large regions."""
+    """Adds a level named `pool` for proposing large regions, by subsampling the coarsest level with stride 2."""
 
     def forward(self, levels: Mapping[str, Tensor], inputs: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Append `pool`, (N, C, ceil(H / 2), ceil(W / 2)), to a pyramid's levels (N, C, H_i, W_i).
+        """Return the pyramid with one more level, `pool`: every second row and column of its coarsest level.
 
         Args:
             levels: the pyramid's levels by name, from fine to coarse.
@@ -52,8 +52,8 @@ class LastLevelP6P7(ExtraFPNBlock):
     """Adds two levels, `p6` and `p7`, by strided convolutions: RetinaNet, arXiv:1708.02002, section 4.
 
     Args:
-        in_channels: channels of what `p6` is made from. Where they are `out_channels`, that is the pyramid's coarsest
-            level, else the coarsest input level.
+        in_channels: input channels of `p6`. If equal to `out_channels`, `p6` is computed from the pyramid's coarsest
+            level, and otherwise from the coarsest input level.
         out_channels: channels of both levels.
     """
 
@@ -65,7 +65,7 @@ class LastLevelP6P7(ExtraFPNBlock):
         self.from_levels = in_channels == out_channels
 
     def forward(self, levels: Mapping[str, Tensor], inputs: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Append `p6`, (N, C, ceil(H / 2), ceil(W / 2)), and `p7`, of half as many rows and columns, to a pyramid.
+        """Return the pyramid with two more levels, `p6` and `p7`, each half as high and wide as the level before.
 
         Args:
             levels: the pyramid's levels by name, (N, C, H_i, W_i), from fine to coarse.
@@ -88,13 +88,13 @@ def _init(module: nn.Module) -> None:
 
 
 class FeaturePyramidNetwork(nn.Module):
-    """Merges the levels of a network from coarse to fine: each gets what those above it have found.
+    """Merges feature maps top-down: each level is added to the upsampled result of the coarser levels.
 
     Args:
         in_channels_list: channels of each input level, from fine to coarse.
         out_channels: channels of every output level.
-        extra_blocks: adds coarser levels to the result; None for none.
-        norm_layer: makes the layer after each convolution from its number of channels; None for no such layer.
+        extra_blocks: an optional block that adds coarser levels to the result.
+        norm_layer: normalization layer factory, called with the number of channels; None for no normalization.
     """
 
     def __init__(
@@ -129,7 +129,7 @@ class FeaturePyramidNetwork(nn.Module):
         for (name, level), inner, layer in reversed(
             list(zip(x.items(), self.inner_blocks, self.layer_blocks, strict=True))
         ):
-            lateral = inner(level)  # (N, out_channels, H_i, W_i)
+            lateral = inner(level)  # (N, out_channels, this level's height, this level's width)
             merged = lateral if merged is None else lateral + interpolate(merged, size=lateral.shape[-2:])
             levels[name] = layer(merged)
         levels = dict(reversed(levels.items()))

@@ -1,6 +1,6 @@
 """Layers that several architectures share.
 
-Letters in shapes: N images, C channels, H and W cells of a feature map.
+Shape notation: N = images, C = channels, H and W = height and width of a feature map.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ __all__ = [
 
 
 class FrozenBatchNorm2d(nn.Module):
-    """Batch normalisation whose statistics and affine parameters are buffers: neither training nor data change them.
+    """Batch normalization whose statistics and affine parameters are fixed buffers, even in training.
 
     Args:
         num_features: number of channels C.
-        eps: added to the variance, so that it can be divided by.
+        eps: added to the variance to avoid division by zero.
     """
 
     weight: Tensor
@@ -44,16 +44,16 @@ class FrozenBatchNorm2d(nn.Module):
         self.register_buffer("running_var", torch.ones(num_features))
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any) -> None:
-        # Weights are trained and published with nn.BatchNorm2d, which counts batches.
+        # Drop `num_batches_tracked`, which checkpoints trained with nn.BatchNorm2d have and this layer does not.
         state_dict.pop(f"{prefix}num_batches_tracked", None)
         super()._load_from_state_dict(state_dict, prefix, *args)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Normalise feature maps (N, C, H, W), floating, to the same shape and dtype."""
+        """Normalize feature maps (N, C, H, W), floating, to the same shape and dtype."""
         scale = self.weight * (self.running_var + self.eps).rsqrt()  # (C,)
         shift = self.bias - self.running_mean * scale  # (C,)
         return x * scale[:, None, None] + shift[:, None, None]
 
     def extra_repr(self) -> str:
-        """Return what `print` shows of the module: its channels and epsilon."""
+        """Return the number of channels and `eps` for the module's `repr`."""
         return f"{len(self.weight)}, eps={self.eps}"

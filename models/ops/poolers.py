@@ -1,7 +1,7 @@
 """RoIAlign over the levels of a feature pyramid.
 
-Letters in shapes: N images, C channels, H and W cells of a feature map, H_i and W_i cells of level i, L boxes of an
-image, K boxes of all images.
+Shape notation: N = images, C = channels, H and W = height and width of a feature map, H_i and W_i = height and width of
+level i, L = boxes of an image, K = boxes of all images.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ class RoIAlign(nn.Module):
     Args:
         output_size: number of bins as (height, width), or one number for both; at least 1.
         spatial_scale: factor from box coordinates to cells of the feature map, such as 1/16.
-        sampling_ratio: samples in each bin along each axis; 0 or less for as many as the bin has cells, rounded up.
-        aligned: whether to shift boxes by half a cell, so that they meet the centres of cells; boxes are otherwise
-            taken to be at least one cell high and wide.
+        sampling_ratio: samples in each bin along each axis; 0 or less uses the bin's size in cells, rounded up.
+        aligned: whether to shift boxes by -0.5 cells, so that they align with cell centers. If False, boxes are
+            enlarged to at least 1 x 1 cell.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class RoIAlign(nn.Module):
         self.sampling_ratio = sampling_ratio
         self.aligned = aligned
 
-    def forward(self, input: Tensor, rois: Tensor | Sequence[Tensor]) -> Tensor:  # noqa: A002 -- the reference's name
+    def forward(self, input: Tensor, rois: Tensor | Sequence[Tensor]) -> Tensor:  # noqa: A002 -- torchvision's name
         """Pool the boxes of a batch.
 
         Args:
@@ -50,14 +50,13 @@ class RoIAlign(nn.Module):
             (K, C, height, width) of the dtype of input.
 
         Raises:
-            InvalidArgumentError: shapes, dtypes or devices are not as above or a batch index names no image. On a CUDA
-                device the result of such a row is NaN instead.
-            KernelLibraryError: the feature maps are on a CUDA device and the CUDA kernels do not load.
+            InvalidArgumentError: a shape, dtype or device is invalid, or a batch index is out of range. The CUDA kernel
+                returns NaN for a box with such an index instead.
         """
         return roi_align(input, rois, self.output_size, self.spatial_scale, self.sampling_ratio, self.aligned)
 
     def extra_repr(self) -> str:
-        """Return what `print` shows of the module: its arguments."""
+        """Return the constructor arguments for the module's `repr`."""
         return (
             f"output_size={self.output_size}, spatial_scale={self.spatial_scale}, "
             f"sampling_ratio={self.sampling_ratio}, aligned={self.aligned}"
@@ -70,9 +69,9 @@ class MultiScaleRoIAlign(nn.Module):
     Args:
         featmap_names: names of the levels to pool from, from fine to coarse; others are ignored.
         output_size: number of bins as (height, width), or one number for both; at least 1.
-        sampling_ratio: samples in each bin along each axis; 0 or less for as many as the bin has cells, rounded up.
-        canonical_scale: side in pixels of the square boxes from which on `canonical_level` is pooled; 224 are
-            ImageNet's images.
+        sampling_ratio: samples in each bin along each axis; 0 or less uses the bin's size in cells, rounded up.
+        canonical_scale: the smallest box size (square root of the area, in pixels) that is pooled from
+            `canonical_level`. The default is ImageNet's image size.
         canonical_level: log2 of the stride of the level that such boxes are pooled from.
     """
 
@@ -99,15 +98,14 @@ class MultiScaleRoIAlign(nn.Module):
 
         Args:
             x: levels by name, (N, C, H_i, W_i), floating.
-            boxes: N tensors (L, 4), floating; x1, y1, x2, y2 in pixels of the batch.
+            boxes: N tensors (L, 4), floating; x1, y1, x2, y2 in pixels of the resized image.
             image_shapes: height and width in pixels of each of the N images, before they were padded to one size.
 
         Returns:
             (K, C, height, width) for the K boxes of all images, image by image, of the dtype of x.
 
         Raises:
-            InvalidArgumentError: x has none of `featmap_names`, or shapes, dtypes or devices are not as above.
-            KernelLibraryError: the levels are on a CUDA device and the CUDA kernels do not load.
+            InvalidArgumentError: x has none of `featmap_names`, or a shape, dtype or device is invalid.
         """
         features = [x[name] for name in self.featmap_names if name in x]
         if not features:
@@ -116,11 +114,14 @@ class MultiScaleRoIAlign(nn.Module):
         exponents = [round(math.log2(level.shape[-2] / size[0])) for level in features]
         if len(features) == 1:
             return roi_align(features[0], boxes, self.output_size, 2.0 ** exponents[0], self.sampling_ratio)
-        levels = self._levels(torch.cat(list(boxes)), -exponents[0], -exponents[-1])  # (K,)
-        images = torch.cat([b.new_full((len(b), 1), i, dtype=torch.float32) for i, b in enumerate(boxes)])  # (K, 1)
-        rois = torch.cat([images, torch.cat(list(boxes))], dim=1)  # (K, 5)
+        # The index into `features` of the pyramid level to pool each box from, for the boxes of all images.
+        levels = self._levels(torch.cat(list(boxes)), -exponents[0], -exponents[-1])
+        # The index of each box's image: (boxes, 1).
+        images = torch.cat([b.new_full((len(b), 1), i, dtype=torch.float32) for i, b in enumerate(boxes)])
+        rois = torch.cat([images, torch.cat(list(boxes))], dim=1)  # (boxes, 5): image index, x1, y1, x2, y2
         order = levels.argsort(stable=True)
-        # The only host synchronization; `bincount` would add two.
+        # Count the boxes on each level. `tolist` is the only point in this method where the CPU waits for the GPU.
+        # Counting with `bincount` would add two more.
         counts = (levels == torch.arange(len(features), device=levels.device)[:, None]).sum(dim=1).tolist()
         pooled = features[0].new_empty(len(rois), features[0].shape[1], *self.output_size)
         for feature, exponent, chosen in zip(features, exponents, torch.split(order, counts), strict=True):
@@ -128,8 +129,14 @@ class MultiScaleRoIAlign(nn.Module):
         return pooled
 
     def _levels(self, boxes: Tensor, finest: int, coarsest: int) -> Tensor:
-        """Return the index of the level that each of the boxes (K, 4) is pooled from: (K,), int64."""
+        """Choose a pyramid level for each box by its size, so that larger boxes are pooled from coarser levels.
+
+        `finest` and `coarsest` are log2 of the strides of the first and last levels. Return int64 indices (boxes,),
+        where 0 is the finest level.
+        """
         side = box_area(boxes).sqrt()
-        # A box of exactly the canonical size belongs to its level, whatever the logarithm rounds to.
+        # The epsilon keeps a box of exactly the canonical size on its level despite rounding errors.
         level = torch.floor(self.canonical_level + torch.log2(side / self.canonical_scale) + 1e-6)
-        return level.clamp(finest, coarsest).nan_to_num(nan=finest).long() - finest  # NaN: a box that is not finite
+        # Clamp to the available levels, and count from 0. A box with non-finite coordinates can give NaN, which is
+        # assigned to the finest level.
+        return level.clamp(finest, coarsest).nan_to_num(nan=finest).long() - finest

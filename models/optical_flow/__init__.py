@@ -1,4 +1,4 @@
-"""Optical flow models: two images in, the displacement of every pixel out."""
+"""Optical flow models, which estimate the displacement of every pixel between two images."""
 
 from zoofleet.models.optical_flow.raft import (
     RAFT,

@@ -34,7 +34,7 @@ __all__ = [
 ]
 
 _STRIDE = 8
-"""Pixels of the image per pixel of the feature maps, on which flow is estimated."""
+"""The downsampling factor from the image to the feature maps, on which flow is estimated."""
 
 
 class ResidualBlock(nn.Module):
@@ -43,7 +43,7 @@ class ResidualBlock(nn.Module):
     Args:
         in_channels: channels of the input.
         out_channels: channels of the output.
-        norm_layer: makes a normalisation layer from its number of channels; None for no normalisation.
+        norm_layer: normalization layer factory, called with the number of channels; None for no normalization.
         stride: stride of the first convolution.
     """
 
@@ -60,18 +60,18 @@ class ResidualBlock(nn.Module):
         self.downsample = _downsample(in_channels, out_channels, norm_layer, stride)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) -> (N, out_channels, H/stride, W/stride), not negative."""
+        """(N, in_channels, H, W) -> (N, out_channels, H/stride, W/stride), after a ReLU."""
         y = self.convnormrelu2(self.convnormrelu1(x))
         return F.relu(self.downsample(x) + y)
 
 
 class BottleneckBlock(nn.Module):
-    """Residual block of 1x1, 3x3 and 1x1 convolutions, a quarter as wide inside (the small model's block).
+    """Residual block of 1x1, 3x3 and 1x1 convolutions with a 4x narrower bottleneck (the small model's block).
 
     Args:
         in_channels: channels of the input.
         out_channels: channels of the output, divisible by 4.
-        norm_layer: makes a normalisation layer from its number of channels; None for no normalisation.
+        norm_layer: normalization layer factory, called with the number of channels; None for no normalization.
         stride: stride of the 3x3 convolution.
     """
 
@@ -88,7 +88,7 @@ class BottleneckBlock(nn.Module):
         self.downsample = _downsample(in_channels, out_channels, norm_layer, stride)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) -> (N, out_channels, H/stride, W/stride), not negative."""
+        """(N, in_channels, H, W) -> (N, out_channels, H/stride, W/stride), after a ReLU."""
         y = self.convnormrelu3(self.convnormrelu2(self.convnormrelu1(x)))
         return F.relu(self.downsample(x) + y)
 
@@ -96,7 +96,7 @@ class BottleneckBlock(nn.Module):
 def _downsample(
     in_channels: int, out_channels: int, norm_layer: Callable[..., nn.Module] | None, stride: int
 ) -> nn.Module:
-    """The shortcut of a residual block, which changes number of channels and size together."""
+    """Return the shortcut of a residual block: the identity for stride 1, otherwise a strided 1x1 convolution."""
     if stride == 1:
         return nn.Identity()
     return Conv2dNormActivation(
@@ -111,12 +111,12 @@ def _downsample(
 
 
 class FeatureEncoder(nn.Module):
-    """Convolutional encoder to an eighth of the resolution; serves as feature and as context encoder.
+    """Convolutional encoder with output stride 8, used as both the feature encoder and the context encoder.
 
     Args:
         block: residual block, called as `block(in_channels, out_channels, norm_layer=..., stride=...)`.
         layers: channels of the stem, of three stages of two blocks each, and of the output.
-        norm_layer: makes a normalisation layer from its number of channels; None for no normalisation.
+        norm_layer: normalization layer factory, called with the number of channels; None for no normalization.
     """
 
     def __init__(
@@ -157,7 +157,7 @@ class MotionEncoder(nn.Module):
 
     Args:
         in_channels_corr: channels of the looked-up correlations.
-        corr_layers: widths of the convolutions over the correlations: a 1x1, and a 3x3 if there are two.
+        corr_layers: output channels of the convolutions on the correlations: a 1x1 and an optional 3x3.
         flow_layers: widths of the two convolutions over the flow, 7x7 and 3x3.
         out_channels: channels of the output; its last two are the flow itself.
     """
@@ -183,7 +183,7 @@ class MotionEncoder(nn.Module):
         self.out_channels = out_channels
 
     def forward(self, flow: Tensor, corr: Tensor) -> Tensor:
-        """Flow (N, 2, h, w) and correlations (N, in_channels_corr, h, w) -> (N, out_channels, h, w)."""
+        """Encode the flow (N, 2, h, w) and correlations (N, in_channels_corr, h, w) as (N, out_channels, h, w)."""
         encoded = torch.cat([self.convcorr2(self.convcorr1(corr)), self.convflow2(self.convflow1(flow))], dim=1)
         return torch.cat([self.conv(encoded), flow], dim=1)
 
@@ -209,7 +209,7 @@ class ConvGRU(nn.Module):
 
 
 class RecurrentBlock(nn.Module):
-    """One GRU (the small model's) or two, of which the second goes on with the first one's state (the large model's).
+    """One GRU (small model), or two in sequence that update the same hidden state (large model).
 
     Args:
         input_size: channels of the input.
@@ -238,7 +238,7 @@ class RecurrentBlock(nn.Module):
 
 
 class FlowHead(nn.Module):
-    """Reads a flow update off the hidden state."""
+    """Predicts a flow update from the hidden state."""
 
     def __init__(self, *, in_channels: int, hidden_size: int) -> None:
         super().__init__()
@@ -246,7 +246,7 @@ class FlowHead(nn.Module):
         self.conv2 = nn.Conv2d(hidden_size, 2, kernel_size=3, padding=1)
 
     def forward(self, hidden: Tensor) -> Tensor:
-        """(N, in_channels, h, w) -> (N, 2, h, w)."""
+        """Map the hidden state (N, in_channels, h, w) to the change in x and y flow (N, 2, h, w)."""
         out: Tensor = self.conv2(F.relu(self.conv1(hidden)))
         return out
 
@@ -269,7 +269,7 @@ class UpdateBlock(nn.Module):
 
 
 class MaskPredictor(nn.Module):
-    """Reads off the hidden state how every image pixel's flow mixes the flows around its feature pixel.
+    """Predicts the weights for convex upsampling of the flow from the hidden state.
 
     Args:
         in_channels: channels of the hidden state.
@@ -282,20 +282,24 @@ class MaskPredictor(nn.Module):
         self.conv = nn.Conv2d(hidden_size, 9 * _STRIDE**2, kernel_size=1)
 
     def forward(self, hidden: Tensor) -> Tensor:
-        """(N, in_channels, h, w) -> logits (N, 9 * 8 * 8, h, w): neighbour, then the image pixel's row and column."""
-        # The paper does not mention the factor. Its authors' code has it to keep this branch's gradients in balance
-        # with the others' (core/update.py in github.com/princeton-vl/RAFT), and the published weights were trained so.
+        """Map the hidden state (N, in_channels, h, w) to the logits of the upsampling weights (N, 9 * 8 * 8, h, w).
+
+        Each coarse pixel becomes 8 x 8 output pixels, and each of those is a weighted sum of the 3 x 3 = 9 surrounding
+        coarse pixels. The channels are ordered by those 9 neighbors, then by output row and column.
+        """
+        # The factor 0.25 is not in the paper. The authors' code uses it to balance this branch's gradients
+        # (core/update.py in github.com/princeton-vl/RAFT), and the published weights were trained with it.
         out: Tensor = 0.25 * self.conv(self.convrelu(hidden))
         return out
 
 
 @dataclass(frozen=True, slots=True)
 class Pyramid:
-    """What the lookups of one call read; iterating over it gives the levels.
+    """The multi-scale data for the correlation lookups of one forward pass. Iterating yields the levels.
 
     Attributes:
         levels: a tensor for each scale, the finest first, each half as high and wide as the one before.
-        shared: what the lookups on all levels need beside them.
+        shared: a tensor that the lookups on all levels use. Its content depends on the block; see `build_pyramid`.
     """
 
     levels: tuple[Tensor, ...]
@@ -307,10 +311,9 @@ class Pyramid:
 
 @dataclass(frozen=True, slots=True)
 class CorrBlock:
-    """Correlation of all pairs of feature vectors at several scales, and lookups in it.
+    """Builds the all-pairs correlation volume at several scales, and samples windows from it.
 
-    A block holds sizes only. The pyramid of a call is a value that the caller keeps, so calls in several threads do not
-    disturb each other.
+    The block stores only its configuration. The caller holds the pyramid, so several threads can share a block.
 
     Attributes:
         num_levels: number of scales of the pyramid.
@@ -322,12 +325,12 @@ class CorrBlock:
 
     @property
     def out_channels(self) -> int:
-        """Number of channels of a lookup."""
+        """The number of correlation values that `look_up` returns per pixel: one square window for each level."""
         return self.num_levels * (2 * self.radius + 1) ** 2
 
     @property
     def min_feature_size(self) -> int:
-        """Smallest height and width of feature maps whose coarsest level still has two pixels each way."""
+        """The minimum feature map height and width, for which the coarsest level is 2 x 2."""
         return 1 << self.num_levels
 
     def build_pyramid(self, features1: Tensor, features2: Tensor) -> Pyramid:
@@ -338,13 +341,15 @@ class CorrBlock:
             features2: features of the second images, the same shape.
 
         Returns:
-            Levels (N * h * w, 1, h / 2**level, w / 2**level): for each pixel of the first map its dot products with
-            the second map, divided by the root of C. Shared: the largest x and y of each level, int64
+            A pyramid whose `levels` are (N * h * w, 1, h / 2**level, w / 2**level): the dot products of each pixel of
+            the first map with the second map, divided by sqrt(C). `shared` is the largest x and y of each level, int64
             (num_levels, 2).
         """
         n, c, h, w = features1.shape
-        corr = features1.flatten(2).transpose(1, 2) @ features2.flatten(2)  # (N, h*w, h*w)
-        level = corr.div_(c**0.5).reshape(n * h * w, 1, h, w)  # in place: it has 4 GB at 1080p
+        # The dot product of every pixel of the first map with every pixel of the second: (n, h * w, h * w).
+        corr = features1.flatten(2).transpose(1, 2) @ features2.flatten(2)
+        # Divide in place, because the correlation volume takes 4 GB for a pair of 1080p images.
+        level = corr.div_(c**0.5).reshape(n * h * w, 1, h, w)
         levels = [level]
         for _ in range(self.num_levels - 1):
             levels.append(F.avg_pool2d(levels[-1], kernel_size=2, stride=2))
@@ -352,14 +357,14 @@ class CorrBlock:
         return Pyramid(tuple(levels), upload(largest, corr.device))
 
     def look_up(self, pyramid: Pyramid, coords: Tensor) -> Tensor:
-        """Read the correlations around where each pixel has moved to, bilinearly, zero outside the map.
+        """Sample a window of correlations around each pixel's current match, bilinearly and with zero padding.
 
         Args:
-            pyramid: what this block's `build_pyramid` returned.
+            pyramid: the result of this block's `build_pyramid`.
             coords: x and y in the second feature map, (N, 2, h, w).
 
         Returns:
-            (N, out_channels, h, w), level by level. Within a level the window's x offset is the slower index.
+            (N, out_channels, h, w), with the channels ordered by level, then x offset, then y offset.
         """
         n, _, h, w = coords.shape
         window = 2 * self.radius + 1
@@ -368,7 +373,8 @@ class CorrBlock:
         centers = coords.permute(0, 2, 3, 1).reshape(n * h * w, 1, 1, 2)
         looked_up = []
         for i, level in enumerate(pyramid):
-            # (N*h*w, window, window, 2) in -1..1
+            # The positions to sample on this level, normalized to [-1, 1] as `grid_sample` expects: (n * h * w, window,
+            # window, 2). `pyramid.shared[i]` is the level's largest x and y.
             grid = 2 * (centers / 2**i + offsets) / pyramid.shared[i].to(coords.dtype) - 1
             sampled = F.grid_sample(level, grid, mode="bilinear", padding_mode="zeros", align_corners=True)
             looked_up.append(sampled.reshape(n, h, w, window * window))
@@ -376,28 +382,28 @@ class CorrBlock:
 
 
 class LinearCorrBlock(CorrBlock):
-    """A `CorrBlock` without the volume: each lookup computes the correlations that it reads.
+    """A memory-efficient `CorrBlock` that computes correlations on demand instead of storing the full volume.
 
-    Equal to it within rounding, in memory that grows with the pixels instead of with their square, for lookups that
-    take longer: `raft_large(corr_block=LinearCorrBlock(num_levels=4, radius=4))`.
+    The results are equal within rounding. Memory is linear instead of quadratic in the number of pixels, but lookups
+    are slower. Usage: `raft_large(corr_block=LinearCorrBlock(num_levels=4, radius=4))`.
     """
 
     __slots__ = ()
 
     def build_pyramid(self, features1: Tensor, features2: Tensor) -> Pyramid:
-        """Make feature maps ready for lookups.
+        """Prepare the feature maps for lookups.
 
         Args:
             features1: features of the first images, (N, C, h, w).
             features2: features of the second images, the same shape.
 
         Returns:
-            Levels (N, h / 2**level, w / 2**level, C): the second map at each scale. Shared: the first map divided by
-            the root of C, (N, h, w, C).
+            A pyramid whose `levels` are the second map at each scale, (N, h / 2**level, w / 2**level, C). `shared` is
+            the first map divided by sqrt(C), (N, h, w, C).
         """
         levels = [features2]
         for _ in range(self.num_levels - 1):
-            # Averages of correlations are correlations with averages.
+            # The dot product is linear, so pooling the features is equivalent to pooling the correlations.
             levels.append(F.avg_pool2d(levels[-1], kernel_size=2, stride=2))
         shared, *levels = (
             features.permute(0, 2, 3, 1).contiguous() for features in (features1 / features1.shape[1] ** 0.5, *levels)
@@ -405,14 +411,14 @@ class LinearCorrBlock(CorrBlock):
         return Pyramid(tuple(levels), shared)
 
     def look_up(self, pyramid: Pyramid, coords: Tensor) -> Tensor:
-        """Compute the correlations around where each pixel has moved to, bilinearly, zero outside the map.
+        """Compute a window of correlations around each pixel's current match, bilinearly and with zero padding.
 
         Args:
-            pyramid: what this block's `build_pyramid` returned.
+            pyramid: the result of this block's `build_pyramid`.
             coords: x and y in the second feature map, (N, 2, h, w).
 
         Returns:
-            (N, out_channels, h, w), level by level. Within a level the window's x offset is the slower index.
+            (N, out_channels, h, w), with the channels ordered by level, then x offset, then y offset.
         """
         looked_up = [
             correlation_lookup(pyramid.shared, level, coords / 2**i, self.radius) for i, level in enumerate(pyramid)
@@ -426,9 +432,9 @@ class RAFT(nn.Module):
     Args:
         feature_encoder: (N, 3, H, W) -> (N, C, H/8, W/8), applied to both images.
         context_encoder: (N, 3, H, W) -> (N, hidden + context, H/8, W/8), applied to the first image.
-        corr_block: correlates the features and looks up in the result.
-        update_block: `(hidden, context, correlations, flow) -> (hidden, change of flow)`, with `hidden_size`.
-        mask_predictor: hidden -> (N, 576, H/8, W/8), by which flow is upsampled; None for bilinear upsampling.
+        corr_block: builds the correlation pyramid and performs the lookups.
+        update_block: `(hidden, context, correlations, flow) -> (hidden, flow update)`. Must have a `hidden_size`.
+        mask_predictor: hidden -> convex upsampling weights (N, 576, H/8, W/8); None for bilinear upsampling.
     """
 
     def __init__(
@@ -457,10 +463,10 @@ class RAFT(nn.Module):
             num_flow_updates: recurrent updates, at least 1.
 
         Returns:
-            A flow (N, 2, H, W) for each update, the last one the best: x and y displacement in pixels.
+            One flow (N, 2, H, W) per update, as x and y displacements in pixels. The last is the most accurate.
 
         Raises:
-            InvalidArgumentError: shapes or `num_flow_updates` are not as said.
+            InvalidArgumentError: the image shapes or `num_flow_updates` are invalid.
         """
         return [self._upsample(*update) for update in self._updates(image1, image2, num_flow_updates)]
 
@@ -471,20 +477,20 @@ class RAFT(nn.Module):
         num_flow_updates: int = 12,
         features: tuple[Tensor, Tensor] | None = None,
     ) -> Tensor:
-        """Estimate where the pixels of `image1` are in `image2`, and upsample the last flow alone.
+        """Estimate the flow like `forward`, but upsample and return only the final one.
 
         Args:
             image1: (N, 3, H, W) float, in -1..1; H and W divisible by 8 and at least 128.
             image2: the same shape.
             num_flow_updates: recurrent updates, at least 1.
-            features: what `feature_encoder` gives for each of the images, where the caller has it, as of a video's last
-                frame. None to compute it.
+            features: precomputed `feature_encoder` outputs for the two images, for example to reuse those of a video's
+                previous frame. None computes them.
 
         Returns:
-            The last of the flows that a call of the model returns: (N, 2, H, W).
+            The final flow (N, 2, H, W).
 
         Raises:
-            InvalidArgumentError: shapes or `num_flow_updates` are not as said.
+            InvalidArgumentError: the image shapes or `num_flow_updates` are invalid.
         """
         for update in self._updates(image1, image2, num_flow_updates, features):
             last = update
@@ -499,9 +505,11 @@ class RAFT(nn.Module):
             both = self.feature_encoder(torch.cat([image1, image2]))
             features = both[: image1.shape[0]], both[image1.shape[0] :]
         hidden, context = self._split_context(self.context_encoder(image1))
-        pyramid = self.corr_block.build_pyramid(*features)  # after the encoders have freed their activations
+        # Build the large correlation pyramid only after both encoders have run and freed their activations, to lower
+        # peak memory.
+        pyramid = self.corr_block.build_pyramid(*features)
 
-        start = _pixel_grid(hidden)  # (1, 2, H/8, W/8)
+        start = _pixel_grid(hidden)  # Each feature map pixel's own x and y. The flow is `coords - start`.
         coords = start.expand(image1.shape[0], -1, -1, -1)
         for _ in range(num_flow_updates):
             coords = coords.detach()  # gradients do not flow back through earlier updates' coordinates
@@ -536,7 +544,7 @@ class RAFT(nn.Module):
 
 
 def _pixel_grid(like: Tensor) -> Tensor:
-    """Each pixel's own x and y, (1, 2, h, w)."""
+    """Return the x and y coordinates of each pixel, (1, 2, h, w)."""
     h, w = like.shape[-2:]
     y, x = torch.meshgrid(
         torch.arange(h, dtype=like.dtype, device=like.device),
@@ -547,29 +555,33 @@ def _pixel_grid(like: Tensor) -> Tensor:
 
 
 def _upsample_bilinear(flow: Tensor) -> Tensor:
-    """From feature to image pixels, (N, 2, h, w) -> (N, 2, 8h, 8w); displacements grow too."""
+    """Upsample a flow (N, 2, h, w) bilinearly to (N, 2, 8h, 8w), and scale its displacements by 8."""
     return _STRIDE * F.interpolate(flow, scale_factor=_STRIDE, mode="bilinear", align_corners=True)
 
 
 def _upsample_convex(flow: Tensor, mask: Tensor) -> Tensor:
-    """From feature to image pixels, each a convex combination of the 3x3 flows around its feature pixel.
+    """Upsample a flow by 8. Each output pixel is a convex combination of the 3x3 coarse pixels around it.
 
     Args:
         flow: (N, 2, h, w).
         mask: logits of the nine weights, (N, 9 * 8 * 8, h, w).
 
     Returns:
-        (N, 2, 8h, 8w); displacements grow too.
+        (N, 2, 8h, 8w), with the displacements scaled by 8.
     """
     n, _, h, w = flow.shape
     weights = mask.reshape(n, 1, 9, _STRIDE, _STRIDE, h, w).softmax(dim=2)
     around = F.unfold(_STRIDE * flow, kernel_size=3, padding=1).reshape(n, 2, 9, 1, 1, h, w)
-    fine = (weights * around).sum(dim=2)  # (N, 2, 8, 8, h, w)
+    # The weighted sum of the 9 neighbors, for each of a coarse pixel's 8 x 8 output pixels: (n, 2, 8, 8, h, w).
+    fine = (weights * around).sum(dim=2)
     return fine.permute(0, 1, 4, 2, 5, 3).reshape(n, 2, _STRIDE * h, _STRIDE * w)  # (N, 2, 8h, 8w)
 
 
 def _raft(given: dict[str, Any], **own: Callable[[], nn.Module]) -> RAFT:
-    """RAFT of the parts that the caller gives and, for the others, of the model's own, which are made only then."""
+    """Build a RAFT from the submodules that the user passed in `given`, and defaults for the rest.
+
+    `own` maps each submodule's argument name to a function that creates its default.
+    """
     return RAFT(**(given | {name: make() for name, make in own.items() if name not in given}))
 
 
@@ -578,7 +590,7 @@ def raft_large(**kwargs: Any) -> RAFT:
     """Build RAFT (5.3 M parameters): residual encoders, GRUs of 1x5 and 5x1, and learned upsampling.
 
     Args:
-        **kwargs: parts of `RAFT` in the place of this model's own: `feature_encoder`, `context_encoder`, `corr_block`,
+        **kwargs: submodules that replace this model's defaults: `feature_encoder`, `context_encoder`, `corr_block`,
             `update_block` and `mask_predictor`.
     """
     corr_block = kwargs.setdefault("corr_block", CorrBlock(num_levels=4, radius=4))
@@ -615,7 +627,7 @@ def raft_small(**kwargs: Any) -> RAFT:
     """Build RAFT-small (1.0 M parameters): narrow encoders of bottleneck blocks, one 3x3 GRU, and bilinear upsampling.
 
     Args:
-        **kwargs: parts of `RAFT` in the place of this model's own: `feature_encoder`, `context_encoder`, `corr_block`,
+        **kwargs: submodules that replace this model's defaults: `feature_encoder`, `context_encoder`, `corr_block`,
             `update_block` and `mask_predictor`.
     """
     corr_block = kwargs.setdefault("corr_block", CorrBlock(num_levels=4, radius=3))

@@ -1,4 +1,4 @@
-"""From a float model to INT8, in eager mode, after training."""
+"""Post-training INT8 quantization in eager mode."""
 
 from __future__ import annotations
 
@@ -20,10 +20,14 @@ from zoofleet.models.quantization._quantizable import Quantizable, without_expec
 __all__ = ["Layout", "convert", "quantized"]
 
 Layout = Literal["fbgemm", "qnnpack"]
-"""fbgemm has weights with a scale for each output channel, qnnpack has weights with one scale."""
+"""How INT8 weights are scaled, named after the PyTorch engine that uses the scheme.
 
-# The engines that hold themselves to a layout's ranges first, of these the fastest first. PyTorch lists only those that
-# the processor can run: x86 and fbgemm need AVX2, and ARM has qnnpack and, in some builds, onednn.
+"fbgemm" has one scale per output channel, and "qnnpack" has one scale per weight tensor.
+"""
+
+# For each INT8 weight scheme ("fbgemm" or "qnnpack"), the PyTorch engines that can run it, in order of preference:
+# first those designed for its value ranges, fastest first. The first engine that this CPU supports is used. x86 and
+# fbgemm need AVX2; ARM has qnnpack and, in some builds, onednn.
 _ENGINES: Final = {
     "fbgemm": ("x86", "fbgemm", "onednn", "qnnpack"),
     "qnnpack": ("qnnpack", "onednn", "x86", "fbgemm"),
@@ -32,18 +36,18 @@ _engine_lock = threading.Lock()
 
 
 def convert(model: Quantizable, batches: Iterable[Tensor], *, backend: str | None = None) -> None:
-    """Turn a float model into INT8 in place, with the scales of activations measured on images.
+    """Quantize a float model to INT8 in place, calibrating the activation scales on sample images.
 
     Args:
-        model: as built with `quantize=False`, usually with trained weights. Afterwards it is in eval mode, runs on the
-            CPU and takes and returns float tensors as before; it is unusable if this raises while it runs on a batch.
-        batches: the images to measure, a few hundred in all of the kind that it will see: float (N, 3, H, W),
-            normalised as the weights' transforms do.
-        backend: the engine, of x86, fbgemm, qnnpack and onednn, whose ranges and kernels are used; None for the one
-            that suits this processor best.
+        model: a model built with `quantize=False`, usually with trained weights. Afterward, it is in eval mode, runs on
+            the CPU, and still takes and returns float tensors. It is unusable if a calibration batch raises an error.
+        batches: calibration images, a few hundred in total and typical of the real inputs: float (N, 3, H, W),
+            normalized with the weights' transforms.
+        backend: the quantization engine (x86, fbgemm, qnnpack or onednn), which determines the value ranges and
+            kernels; None picks the best one for this CPU.
 
     Raises:
-        InvalidArgumentError: the model is not one of this package's, there is no batch, or there is no such engine.
+        InvalidArgumentError: the model is not from this package, `batches` is empty, or the engine is unknown.
         FailedPreconditionError: the model is INT8 already, or this processor or build of PyTorch lacks the engine.
     """
     if not isinstance(model, Quantizable):
@@ -66,14 +70,15 @@ def convert(model: Quantizable, batches: Iterable[Tensor], *, backend: str | Non
 
 
 def quantized(layout: Layout, *, trained_rounding: bool = False) -> Callable[..., None]:
-    """Make the step after a quantizable builder's body: load weights, and convert the model if asked to.
+    """Return a function that loads weights into a newly built model, and converts it to INT8 if `quantize` is set.
 
     Args:
-        layout: the layout of the published INT8 weights, which random ones get too unless a backend is given.
-        trained_rounding: the published file is not INT8 but what training with rounded weights (QAT) left, in float.
+        layout: the layout of the published INT8 weights. Random weights use it too, unless a backend is given.
+        trained_rounding: whether the published file is a float checkpoint from quantization-aware training (QAT),
+            instead of INT8 weights.
 
     Returns:
-        One of the steps that `register_model` takes as `finish`.
+        A step for the `finish` argument of `register_model`.
     """
 
     def finish(
@@ -87,17 +92,17 @@ def quantized(layout: Layout, *, trained_rounding: bool = False) -> Callable[...
         """Load weights, if any, and convert the model in place if asked to.
 
         Args:
-            model: float.
-            weights: INT8 weights with `quantize`, float ones without.
+            model: the float model.
+            weights: INT8 weights if `quantize` is True, otherwise float weights.
             progress: write a progress line to stderr while the weights are downloaded.
             quantize: convert to INT8; the model is then in eval mode and runs on the CPU.
-            backend: the engine that packs and runs INT8 weights, of x86, fbgemm, qnnpack and onednn; None for the one
-                that suits the weights' layout and this processor best.
+            backend: the quantization engine (x86, fbgemm, qnnpack or onednn); None picks the best one for the weights'
+                layout and this CPU.
 
         Raises:
             WeightsUnavailableError: neither the cache nor the URL, checkout or mirror has the file.
-            InvalidWeightsError: the file is not the published one, holds code, or does not fit the model.
-            InvalidArgumentError: there is no such engine.
+            InvalidWeightsError: the file is not the published one, contains code, or does not match the model.
+            InvalidArgumentError: the engine is unknown.
             FailedPreconditionError: this processor or build of PyTorch lacks the engine.
         """
         if not quantize:
@@ -105,14 +110,17 @@ def quantized(layout: Layout, *, trained_rounding: bool = False) -> Callable[...
             return
         engine = _engine(layout, backend)
         if trained_rounding:
-            # Training would have measured the scales; with random weights they stay 1, as the reference's do.
+            # The published file comes from quantization-aware training (QAT), and holds float weights and quantization
+            # scales. Insert the QAT modules, load the file, and only then convert to INT8. Without weights, the scales
+            # stay 1, as in torchvision.
             _prepare(model, quantization.get_default_qat_qconfig, backend or layout, is_qat=True)
             load_published(model, weights=weights, progress=progress)
             _pack(model, engine)
             return
         _prepare(model, _whole_range_qconfig, backend or layout, is_qat=False)
         if weights is None:
-            # The reference draws this image right after the weights, whatever the model: equal seeds, equal scales.
+            # Without weights to provide the activation scales, calibrate them on one random image. torchvision uses the
+            # same 299 x 299 size for every model, so the same seed gives the same scales.
             with torch.no_grad():
                 model(torch.rand(1, 3, 299, 299, device="cpu"))
         _pack(model, engine)
@@ -123,7 +131,7 @@ def quantized(layout: Layout, *, trained_rounding: bool = False) -> Callable[...
 
 
 def _engine(layout: Layout, backend: str | None) -> str:
-    """The engine asked for, or else the one that suits the layout and the processor best."""
+    """Return the INT8 engine named by `backend`, or by default the best one for the weight format and this CPU."""
     known = _ENGINES[layout]
     choices = [engine for engine in known if engine in torch.backends.quantized.supported_engines]
     if backend is None and choices:
@@ -139,7 +147,11 @@ def _engine(layout: Layout, backend: str | None) -> str:
 
 
 def _whole_range_qconfig(backend: str) -> QConfig:
-    """Observers of the published layouts: activations have 7 bits, which span all values that were seen."""
+    """Return the quantization settings that the published INT8 weights were made with.
+
+    Activations use 7 bits, scaled to the minimum and maximum seen in calibration. Weights have one scale per tensor for
+    the qnnpack backend, and one per channel otherwise.
+    """
     weight = (
         quantization.default_weight_observer
         if backend == "qnnpack"
@@ -149,7 +161,10 @@ def _whole_range_qconfig(backend: str) -> QConfig:
 
 
 def _prepare(model: Quantizable, qconfig: Callable[[str], QConfig], backend: str, *, is_qat: bool) -> None:
-    """Join layers and add observers, for trained rounding in QAT's form."""
+    """Prepare a float model for INT8 conversion in place: fuse its layers, and insert observers of value ranges.
+
+    If `is_qat` is true, insert the fake quantization modules of quantization-aware training instead.
+    """
     model.to("cpu").train(is_qat)
     with without_expected_warnings():
         model.fuse_model(is_qat)
@@ -161,7 +176,7 @@ def _prepare(model: Quantizable, qconfig: Callable[[str], QConfig], backend: str
 
 
 def _pack(model: Quantizable, engine: str) -> None:
-    """Replace observed float layers by INT8 ones, in place."""
+    """Convert a model that `_prepare` has prepared to INT8 in place, with its weights packed for `engine`."""
     model.eval()
     with _packing_for(engine):
         quantization.convert(model, inplace=True)  # type: ignore[no-untyped-call]
@@ -169,7 +184,11 @@ def _pack(model: Quantizable, engine: str) -> None:
 
 @contextmanager
 def _packing_for(engine: str) -> Iterator[None]:
-    """PyTorch's engine is a setting of the process, so one thread at a time packs; packed weights keep their engine."""
+    """Make `engine` PyTorch's quantization engine within the block, under a lock because the setting is process-wide.
+
+    INT8 layers that are created or loaded in the block store their weights in this engine's format, and keep using the
+    engine afterward.
+    """
     with _engine_lock, without_expected_warnings():
         before = torch.backends.quantized.engine
         torch.backends.quantized.engine = engine

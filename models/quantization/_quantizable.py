@@ -1,6 +1,6 @@
-"""What the float form of every quantized model has.
+"""Mixins that make float classifiers quantizable.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ from torch.ao.quantization import DeQuantStub, QuantStub
 
 __all__ = ["Quantizable", "QuantizableInception", "without_expected_warnings"]
 
-# PyTorch announces the end of eager quantization in four ways, for which the constraints file pins a release that has
-# it; some sums and heads of a published layout are never used in eval mode; and ranges of 8 bits are meant on onednn.
+# The beginnings of harmless warnings that PyTorch emits during INT8 conversion, which are suppressed. Eager
+# quantization is deprecated, but the constraints file pins a PyTorch release that has it. Some observers never run,
+# because they belong to residual additions or auxiliary heads that are unused in eval mode. The onednn engine warns
+# about full 8-bit ranges, which are intended.
 _EXPECTED_WARNINGS: Final = (
     "torch.ao.quantization is deprecated",
     "torch.quantize_per_tensor",
@@ -30,11 +32,11 @@ _EXPECTED_WARNINGS: Final = (
 
 
 class Quantizable(nn.Module):
-    """Stands before a float classifier among the bases, and marks where activations become INT8 and float again.
+    """A mixin that wraps a classifier in quantization stubs. List it before the classifier in the base classes.
 
     Attributes:
-        quant: observes the input; INT8 after conversion.
-        dequant: gives float logits again.
+        quant: observes the input, and quantizes it once the model is converted.
+        dequant: converts the logits back to float.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -47,14 +49,14 @@ class Quantizable(nn.Module):
         return self.dequant(super().forward(self.quant(x)))
 
     def fuse_model(self, is_qat: bool | None = None) -> None:
-        """Join each convolution with the batch norm and ReLU after it, in place.
+        """Fuse each convolution with the batch norm and ReLU that follow it, in place.
 
-        In an `nn.Sequential` the children's order says which follow each other. The class of any other module that has
-        such runs lists them by the children's names, as `fused`.
+        In an `nn.Sequential`, these groups are found from the order of the children. Any other module lists its groups
+        by child name in the class attribute `fused`.
 
         Args:
-            is_qat: keep the batch norms as parts of their own, for training with rounding; None for doing so in
-                training mode.
+            is_qat: whether to fuse for quantization-aware training, which keeps the batch norms instead of folding them
+                into the convolutions; None uses `self.training`.
         """
         is_qat = self.training if is_qat is None else is_qat
         join = quantization.fuse_modules_qat if is_qat else quantization.fuse_modules
@@ -65,25 +67,34 @@ class Quantizable(nn.Module):
 
 
 class QuantizableInception(Quantizable):
-    """A network of inception blocks: branches are joined at scales of their own, and inputs rescaled in float."""
+    """A mixin that makes GoogLeNet and Inception v3 quantizable.
+
+    It concatenates branches with `FloatFunctional`, so that each concatenation gets its own INT8 scale. It also
+    quantizes the input only after the network's own input rescaling, which must run in float.
+    """
 
     def __init__(self, **kwargs: Any) -> None:
         super().__init__(concat=FloatFunctional, **kwargs)
 
     def rescale(self, x: Tensor) -> Tensor:
-        """(N, 3, H, W), as `forward` takes it, to the scale of the weights, in INT8 after conversion."""
+        """Rescale images (N, 3, H, W) to the range that the weights expect, then apply the quantization stub."""
         quantized: Tensor = self.quant(super().rescale(x))  # type: ignore[misc]
         return quantized
 
     def forward(self, x: Tensor) -> Any:
-        """Logits of a batch of images, float (N, 3, H, W); what the float model returns, in training too."""
-        out = super(Quantizable, self).forward(x)  # past Quantizable's own: `rescale` is what quantizes the input here
-        # In training, which is always in float, auxiliary heads give logits too.
+        """Classify float images (N, 3, H, W). The output has the same form as the float model's, also in training."""
+        # Call the float network's `forward` directly. `Quantizable.forward` would quantize the input, but here
+        # `rescale` does that later.
+        out = super(Quantizable, self).forward(x)
+        # In training, the output is a tuple with the auxiliary logits, and is already float.
         return self.dequant(out) if isinstance(out, Tensor) else out
 
 
 def _runs(module: nn.Sequential) -> list[list[str]]:
-    """Names of the children that follow each other as convolution, batch norm and, in places, ReLU."""
+    """Find the layers to fuse in a Sequential: each convolution followed by a batch norm and, optionally, a ReLU.
+
+    Return the child names of each group, such as `[["0", "1", "2"], ["3", "4"]]`.
+    """
     names = [name for name, _ in module.named_children()]
     kinds = [type(child) for child in module.children()]
     return [
@@ -95,7 +106,7 @@ def _runs(module: nn.Sequential) -> list[list[str]]:
 
 @contextmanager
 def without_expected_warnings() -> Iterator[None]:
-    """Silence what PyTorch says about every conversion."""
+    """Suppress the warnings that PyTorch emits during every conversion."""
     with warnings.catch_warnings():
         for message in _EXPECTED_WARNINGS:
             warnings.filterwarnings("ignore", message=message)

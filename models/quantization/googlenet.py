@@ -1,4 +1,4 @@
-"""GoogLeNet whose float form can be quantized to INT8."""
+"""GoogLeNet with support for INT8 quantization."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ["GoogLeNet_QuantizedWeights", "QuantizableGoogLeNet", "googlenet"]
 
 
 class QuantizableGoogLeNet(QuantizableInception, GoogLeNet):
-    """GoogLeNet with the marks between which activations are INT8.
+    """GoogLeNet with quantization stubs at its input and output.
 
     Args:
-        **kwargs: options of `GoogLeNet` but `concat`, such as `num_classes`.
+        **kwargs: options of `GoogLeNet` except `concat`, such as `num_classes`.
     """
 
 
@@ -38,12 +38,13 @@ def googlenet(
     """Build GoogLeNet (13.0 M parameters, of which the auxiliary heads have 6.4 M), in float or in INT8.
 
     Args:
-        aux_logits: whether the model has auxiliary heads, which were not trained in the published weights; None for
-            those alone that have random weights.
-        transform_input: rescale images from ImageNet's mean and standard deviation to -1..1; None for doing so with
+        aux_logits: whether the model has auxiliary heads, which are untrained in the published weights; None includes
+            them only if `weights` is None.
+        transform_input: rescale images from ImageNet's mean and standard deviation to -1..1; None enables this for the
             published weights, which need it.
         **kwargs: options of `GoogLeNet`: `num_classes`, `init_weights`, `dropout` and `dropout_aux`.
     """
-    # Both published files have the heads, so they must be there to load them.
+    # The published float and INT8 checkpoints both contain the auxiliary heads, so build them whenever weights are
+    # loaded. `drop_heads` removes them afterward unless the caller asked for them.
     heads = weights is not None or aux_logits is not False
     return QuantizableGoogLeNet(aux_logits=heads, **(kwargs | following(weights, transform_input)))

@@ -1,4 +1,4 @@
-"""Inception v3 whose float form can be quantized to INT8."""
+"""Inception v3 with support for INT8 quantization."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ __all__ = ["Inception_V3_QuantizedWeights", "QuantizableInception3", "inception_
 
 
 class QuantizableInception3(QuantizableInception, Inception3):
-    """Inception v3 with the marks between which activations are INT8.
+    """Inception v3 with quantization stubs at its input and output.
 
     Args:
-        **kwargs: options of `Inception3` but `concat`, such as `num_classes`.
+        **kwargs: options of `Inception3` except `concat`, such as `num_classes`.
     """
 
 
@@ -40,15 +40,17 @@ def inception_v3(
     """Build Inception v3 (27.2 M parameters, of which the auxiliary head has 3.3 M), in float or in INT8.
 
     Args:
-        aux_logits: whether the model has the auxiliary head, which INT8 weights lack; None for one that has random
-            weights alone.
-        transform_input: rescale images from ImageNet's mean and standard deviation to -1..1; None for doing so with
+        aux_logits: whether the model has the auxiliary head, which the INT8 weights lack; None includes it only if
+            `weights` is None.
+        transform_input: rescale images from ImageNet's mean and standard deviation to -1..1; None enables this for the
             published weights, which need it.
         **kwargs: options of `Inception3`: `num_classes`, `init_weights` and `dropout`.
 
     Raises:
-        InvalidWeightsError: the head is asked for with INT8 weights.
+        InvalidWeightsError: `aux_logits=True` is combined with INT8 weights.
     """
-    # The published float file has the head, so it must be there to load it; the INT8 file is without.
+    # Decide whether to build the auxiliary head. Without weights, build it unless `aux_logits` is False. The published
+    # float checkpoint contains it, so loading that always needs it. The INT8 checkpoint does not, so with that, build
+    # it only if the caller asks for it.
     heads = aux_logits is not False if weights is None else not quantize or bool(aux_logits)
     return QuantizableInception3(aux_logits=heads, **(kwargs | following(weights, transform_input)))

@@ -1,8 +1,8 @@
-"""MobileNetV2 whose float form can be quantized to INT8.
+"""MobileNetV2 with support for INT8 quantization.
 
-It has ReLU where the float model has ReLU6: the quantized range cuts off above anyway, and ReLU can be fused.
+It uses ReLU instead of ReLU6, because ReLU can be fused and the quantized range already clips large values.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ["MobileNet_V2_QuantizedWeights", "QuantizableMobileNetV2", "mobilenet
 
 
 class QuantizableInvertedResidual(InvertedResidual):
-    """An inverted residual block whose sum has a scale of its own."""
+    """An inverted residual block with a quantizable addition."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -35,7 +35,7 @@ class QuantizableInvertedResidual(InvertedResidual):
 
 
 class QuantizableMobileNetV2(Quantizable, MobileNetV2):
-    """MobileNetV2 with the marks between which activations are INT8.
+    """MobileNetV2 with quantization stubs at its input and output.
 
     Args:
         **kwargs: options of `MobileNetV2`: `num_classes`, `width_mult`, `inverted_residual_setting`, `round_nearest`,
@@ -53,7 +53,7 @@ class QuantizableMobileNetV2(Quantizable, MobileNetV2):
     finish=(quantized("qnnpack"),),
 )
 def mobilenet_v2(**kwargs: Any) -> QuantizableMobileNetV2:
-    """Build MobileNetV2 (3.5 M parameters), in float ready for quantization or in INT8.
+    """Build MobileNetV2 (3.5 M parameters), as a quantizable float model or in INT8.
 
     Args:
         **kwargs: options of `QuantizableMobileNetV2`: `num_classes`, `width_mult`, `inverted_residual_setting`,

@@ -1,7 +1,7 @@
-"""MobileNetV3-Large whose float form can be quantized to INT8.
+"""MobileNetV3-Large with support for INT8 quantization.
 
-In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or a
-map. A prime marks sizes of the output.
+In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or
+feature map. H' and W' are the sizes of the output.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ __all__ = ["MobileNet_V3_Large_QuantizedWeights", "QuantizableMobileNetV3", "mob
 
 
 class QuantizableSqueezeExcitation(SqueezeExcitation):
-    """Squeeze and excitation whose product has a scale of its own."""
+    """Squeeze-and-excitation with a quantizable multiplication."""
 
     fused = (("fc1", "activation"),)
 
@@ -38,32 +38,36 @@ class QuantizableSqueezeExcitation(SqueezeExcitation):
         self.register_load_state_dict_pre_hook(_complete_older_gate)  # type: ignore[no-untyped-call]
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, C, H, W) to the same shape."""
+        """Scale each channel of (N, C, H, W) by its gate value, with a multiplication that supports INT8."""
         return self.skip_mul.mul(self.gate(x), x)
 
 
 def _complete_older_gate(module: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
-    """Give a file of training with rounding what it lacks if it is older than the observers of fixed ranges."""
+    """Fill in missing `scale_activation.*` keys with the module's current values before it loads a state dict.
+
+    These keys hold the quantization state of the hard sigmoid. Checkpoints from quantization-aware training with older
+    PyTorch versions lack some of them, and would otherwise fail to load.
+    """
     for key, value in module.state_dict(prefix=prefix).items():
         if key.startswith(f"{prefix}scale_activation."):
             state.setdefault(key, value)
 
 
 class QuantizableInvertedResidual(InvertedResidual):
-    """An inverted residual block whose sum has a scale of its own."""
+    """An inverted residual block with a quantizable addition."""
 
     def __init__(self, cnf: InvertedResidualConfig, norm_layer: Layer) -> None:
         super().__init__(cnf, norm_layer, QuantizableSqueezeExcitation)
         self.skip_add = FloatFunctional()
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, H, W) to (N, out_channels, H', W')."""
+        """Apply the block to (N, input channels, H, W), with a residual addition that supports INT8."""
         y: Tensor = self.block(x)
         return self.skip_add.add(x, y) if self.use_shortcut else y
 
 
 class QuantizableMobileNetV3(Quantizable, MobileNetV3):
-    """MobileNetV3 with the marks between which activations are INT8.
+    """MobileNetV3 with quantization stubs at its input and output.
 
     Args:
         *args: passed to `MobileNetV3`.
@@ -87,14 +91,14 @@ def mobilenet_v3_large(
     reduced_tail: bool = False,
     **kwargs: Any,
 ) -> QuantizableMobileNetV3:
-    """Build MobileNetV3-Large (5.5 M parameters), in float ready for quantization or in INT8.
+    """Build MobileNetV3-Large (5.5 M parameters), as a quantizable float model or in INT8.
 
     Args:
-        quantize: convert to INT8. With random weights all scales are 1, as in the reference: only training with
-            rounding, which the published weights have had, measures them. `convert` measures them on images.
-        width_mult: scales all channels; published weights fit 1.
-        dilated: dilate the last stage rather than stride; takes the same weights.
-        reduced_tail: halve the channels of the last stage; no published weights fit.
+        quantize: convert to INT8. The scales come from quantization-aware training, so with random weights they are all
+            1, as in torchvision. Use `convert` to calibrate them on images.
+        width_mult: multiplier for all channel counts. The published weights require 1.
+        dilated: use dilation instead of a stride in the last stage. The same weights work either way.
+        reduced_tail: halve the channels of the last stage. Incompatible with the published weights.
         **kwargs: options of `QuantizableMobileNetV3`: `num_classes`, `norm_layer` and `dropout`.
     """
     configs, last_channel = large_config(width_mult=width_mult, dilated=dilated, reduced_tail=reduced_tail)

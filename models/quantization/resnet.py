@@ -1,6 +1,6 @@
-"""ResNets whose float form can be quantized to INT8.
+"""ResNets with support for INT8 quantization.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ __all__ = [
 
 
 class QuantizableBasicBlock(BasicBlock):
-    """Two 3x3 convolutions with a shortcut, whose sum has a scale of its own."""
+    """Two 3x3 convolutions with a quantizable residual addition."""
 
     fused = (("conv1", "bn1", "relu"), ("conv2", "bn2"))
 
@@ -59,7 +59,7 @@ class QuantizableBasicBlock(BasicBlock):
 
 
 class QuantizableBottleneck(Bottleneck):
-    """1x1, 3x3 and 1x1 convolutions with a shortcut, whose sum has a scale of its own."""
+    """1x1, 3x3 and 1x1 convolutions with a quantizable residual addition."""
 
     fused = (("conv1", "bn1", "relu"), ("conv2", "bn2", "relu2"), ("conv3", "bn3"))
 
@@ -77,7 +77,7 @@ class QuantizableBottleneck(Bottleneck):
 
 
 class QuantizableResNet(Quantizable, ResNet):
-    """ResNet with the marks between which activations are INT8.
+    """ResNet with quantization stubs at its input and output.
 
     Args:
         block: `QuantizableBasicBlock` or `QuantizableBottleneck`.
@@ -98,7 +98,7 @@ _INT8: Final = (quantized("fbgemm"),)
     finish=_INT8,
 )
 def resnet18(**kwargs: Any) -> QuantizableResNet:
-    """Build ResNet-18 (11.7 M parameters), in float ready for quantization or in INT8.
+    """Build ResNet-18 (11.7 M parameters), as a quantizable float model or in INT8.
 
     Args:
         **kwargs: options of `QuantizableResNet`: `num_classes`, `zero_init_residual`, `replace_stride_with_dilation`
@@ -114,7 +114,7 @@ def resnet18(**kwargs: Any) -> QuantizableResNet:
     finish=_INT8,
 )
 def resnet50(**kwargs: Any) -> QuantizableResNet:
-    """Build ResNet-50 (25.6 M parameters), in float ready for quantization or in INT8.
+    """Build ResNet-50 (25.6 M parameters), as a quantizable float model or in INT8.
 
     Args:
         **kwargs: options of `QuantizableResNet`: `num_classes`, `zero_init_residual`, `replace_stride_with_dilation`
@@ -130,7 +130,7 @@ def resnet50(**kwargs: Any) -> QuantizableResNet:
     finish=_INT8,
 )
 def resnext101_32x8d(**kwargs: Any) -> QuantizableResNet:
-    """Build ResNeXt-101 32x8d (88.8 M parameters), in float ready for quantization or in INT8.
+    """Build ResNeXt-101 32x8d (88.8 M parameters), as a quantizable float model or in INT8.
 
     Args:
         **kwargs: options of `QuantizableResNet`: `num_classes`, `zero_init_residual`, `replace_stride_with_dilation`
@@ -146,7 +146,7 @@ def resnext101_32x8d(**kwargs: Any) -> QuantizableResNet:
     finish=_INT8,
 )
 def resnext101_64x4d(**kwargs: Any) -> QuantizableResNet:
-    """Build ResNeXt-101 64x4d (83.5 M parameters), in float ready for quantization or in INT8.
+    """Build ResNeXt-101 64x4d (83.5 M parameters), as a quantizable float model or in INT8.
 
     Args:
         **kwargs: options of `QuantizableResNet`: `num_classes`, `zero_init_residual`, `replace_stride_with_dilation`

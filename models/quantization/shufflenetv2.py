@@ -1,6 +1,6 @@
-"""ShuffleNets V2 whose float form can be quantized to INT8.
+"""ShuffleNets V2 with support for INT8 quantization.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ __all__ = [
 
 
 class QuantizableInvertedResidual(InvertedResidual):
-    """A block whose two halves are joined at a scale of their own."""
+    """A ShuffleNet block with a quantizable concatenation of its two branches."""
 
     def __init__(self, inp: int, oup: int, stride: int) -> None:
         super().__init__(inp, oup, stride)
@@ -56,7 +56,7 @@ class QuantizableInvertedResidual(InvertedResidual):
 
 
 class QuantizableShuffleNetV2(Quantizable, ShuffleNetV2):
-    """ShuffleNet V2 with the marks between which activations are INT8.
+    """ShuffleNet V2 with quantization stubs at its input and output.
 
     Args:
         *args: passed to `ShuffleNetV2`.
@@ -77,10 +77,10 @@ _INT8: Final = (quantized("fbgemm"),)
     finish=_INT8,
 )
 def shufflenet_v2_x0_5(**kwargs: Any) -> QuantizableShuffleNetV2:
-    """Build ShuffleNet V2 0.5x (1.4 M parameters), in float ready for quantization or in INT8.
+    """Build ShuffleNet V2 0.5x (1.4 M parameters), as a quantizable float model or in INT8.
 
     Args:
-        **kwargs: `num_classes`, the option of `QuantizableShuffleNetV2`.
+        **kwargs: `num_classes`, passed to `QuantizableShuffleNetV2`.
     """
     return QuantizableShuffleNetV2((4, 8, 4), (24, 48, 96, 192, 1024), **kwargs)
 
@@ -92,10 +92,10 @@ def shufflenet_v2_x0_5(**kwargs: Any) -> QuantizableShuffleNetV2:
     finish=_INT8,
 )
 def shufflenet_v2_x1_0(**kwargs: Any) -> QuantizableShuffleNetV2:
-    """Build ShuffleNet V2 1.0x (2.3 M parameters), in float ready for quantization or in INT8.
+    """Build ShuffleNet V2 1.0x (2.3 M parameters), as a quantizable float model or in INT8.
 
     Args:
-        **kwargs: `num_classes`, the option of `QuantizableShuffleNetV2`.
+        **kwargs: `num_classes`, passed to `QuantizableShuffleNetV2`.
     """
     return QuantizableShuffleNetV2((4, 8, 4), (24, 116, 232, 464, 1024), **kwargs)
 
@@ -107,10 +107,10 @@ def shufflenet_v2_x1_0(**kwargs: Any) -> QuantizableShuffleNetV2:
     finish=_INT8,
 )
 def shufflenet_v2_x1_5(**kwargs: Any) -> QuantizableShuffleNetV2:
-    """Build ShuffleNet V2 1.5x (3.5 M parameters), in float ready for quantization or in INT8.
+    """Build ShuffleNet V2 1.5x (3.5 M parameters), as a quantizable float model or in INT8.
 
     Args:
-        **kwargs: `num_classes`, the option of `QuantizableShuffleNetV2`.
+        **kwargs: `num_classes`, passed to `QuantizableShuffleNetV2`.
     """
     return QuantizableShuffleNetV2((4, 8, 4), (24, 176, 352, 704, 1024), **kwargs)
 
@@ -122,9 +122,9 @@ def shufflenet_v2_x1_5(**kwargs: Any) -> QuantizableShuffleNetV2:
     finish=_INT8,
 )
 def shufflenet_v2_x2_0(**kwargs: Any) -> QuantizableShuffleNetV2:
-    """Build ShuffleNet V2 2.0x (7.4 M parameters), in float ready for quantization or in INT8.
+    """Build ShuffleNet V2 2.0x (7.4 M parameters), as a quantizable float model or in INT8.
 
     Args:
-        **kwargs: `num_classes`, the option of `QuantizableShuffleNetV2`.
+        **kwargs: `num_classes`, passed to `QuantizableShuffleNetV2`.
     """
     return QuantizableShuffleNetV2((4, 8, 4), (24, 244, 488, 976, 2048), **kwargs)

@@ -1,4 +1,4 @@
-"""Semantic segmentation models: images in, logits for every pixel out."""
+"""Semantic segmentation models, which return class logits for every pixel."""
 
 from zoofleet.models.segmentation._segmenter import Segmenter
 from zoofleet.models.segmentation.deeplabv3 import (

@@ -1,7 +1,7 @@
-"""What the segmentation models have in common: dilated backbones, input, output, and a second head for training.
+"""Shared parts of the segmentation models: dilated backbones, input checks, upsampling and the auxiliary head.
 
-In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or a
-map.
+In shapes, N is the number of images, C the number of channels, and H and W are the height and width of an image or
+feature map.
 """
 
 from __future__ import annotations
@@ -33,9 +33,13 @@ __all__ = [
 S = TypeVar("S", bound="Segmenter")
 
 TRAINED_WITH_HEAD: Final = {"aux_loss": lambda _meta: True}
-"""What the weights of all models with an auxiliary head fix, as `register_model` takes it."""
+"""Passed as `register_model(fixed=...)`, this forces `aux_loss=True` whenever published weights are loaded.
 
-fx.wrap("check_images")  # a branch that torch.fx would not trace
+Those weights include the auxiliary head, so the model must be built with it.
+"""
+
+# Make torch.fx record `check_images` as one call, because it cannot trace an `if` on the input's shape.
+fx.wrap("check_images")
 
 
 class FCNHead(nn.Sequential):
@@ -58,12 +62,12 @@ class FCNHead(nn.Sequential):
 
 
 class Segmenter(nn.Module):
-    """Semantic segmentation with a head over the last feature map, and perhaps one over an earlier map.
+    """Semantic segmentation with a head on the last feature map, and an optional auxiliary head on an earlier one.
 
     Args:
-        backbone: gives a dict with the features `out` and, with an auxiliary head, `aux`.
-        classifier: maps the features `out` to logits of their size.
-        aux_classifier: maps the features `aux` to logits of their size, whose loss helps training; None for none.
+        backbone: returns a dict with the features `out` and, with an auxiliary head, `aux`.
+        classifier: maps the features `out` to logits at the same resolution.
+        aux_classifier: maps the features `aux` to logits for an auxiliary training loss; None for no auxiliary head.
     """
 
     def __init__(self, backbone: nn.Module, classifier: nn.Module, aux_classifier: nn.Module | None = None) -> None:
@@ -76,7 +80,7 @@ class Segmenter(nn.Module):
         """Segment images.
 
         Args:
-            x: (N, 3, H, W) float, normalised as the weights' transforms do.
+            x: (N, 3, H, W) float, normalized with the weights' transforms.
 
         Returns:
             `out`: logits (N, num_classes, H, W); with an auxiliary head also `aux`: its logits, the same shape.
@@ -93,24 +97,24 @@ class Segmenter(nn.Module):
 
 
 def check_images(x: Tensor) -> None:
-    """Refuse what is not (N, 3, H, W)."""
+    """Raise InvalidArgumentError unless `x` has the shape (N, 3, H, W)."""
     if x.ndim != 4 or x.shape[1] != 3:
         raise InvalidArgumentError(f"images of shape {tuple(x.shape)}: the model takes (N, 3, H, W)")
 
 
 def upsample(x: Tensor, like: Tensor) -> Tensor:
-    """Bring (N, C, h, w) to the height and width of `like`, bilinearly."""
+    """Resize (N, C, h, w) bilinearly to the height and width of `like`."""
     return F.interpolate(x, size=like.shape[-2:], mode="bilinear", align_corners=False)
 
 
 @dataclass(frozen=True, slots=True)
 class DilatedBackbone:
-    """A classifier whose last features keep a finer resolution than they have for classification.
+    """A classification network whose last stages use dilation instead of strides, for a higher output resolution.
 
     Attributes:
-        network: calls its children one after the other.
-        early: child with the features for an auxiliary or low-level head, and their channels.
-        last: child with the last features, and their channels.
+        network: a module that runs its children in sequence.
+        early: name and output channels of the child that feeds the auxiliary or low-level head.
+        last: name and output channels of the child that produces the final features.
     """
 
     network: nn.Module
@@ -119,20 +123,27 @@ class DilatedBackbone:
 
     @classmethod
     def resnet(cls, build: Callable[..., ResNet], weights: WeightsEnum | None, progress: bool) -> DilatedBackbone:
-        """A ResNet of bottlenecks, whose last two stages both have stride 8."""
+        """Build a bottleneck ResNet whose last two stages keep an output stride of 8."""
         network = build(weights=weights, progress=progress, replace_stride_with_dilation=(False, True, True))
         return cls(network, early=("layer3", 1024), last=("layer4", 2048))
 
     @classmethod
     def mobilenet_v3_large(cls, weights: WeightsEnum | None, progress: bool) -> DilatedBackbone:
-        """MobileNetV3-Large with the last features of stride 16 and, of stride 8, those that begin this resolution."""
+        """Build a dilated MobileNetV3-Large backbone, whose final features have stride 16.
+
+        Its early features are the output of the first block with stride 8.
+        """
         network = mobilenet_v3_large(weights=weights, progress=progress, dilated=True).features
         strided = [i for i, block in enumerate(network) if getattr(block, "strided", False)]
         early, last = ((str(i), cast("int", network[i].out_channels)) for i in (strided[-3], len(network) - 1))
         return cls(network, early, last)
 
     def giving(self, *, early: str | None, last: str) -> IntermediateLayerGetter:
-        """Cut out the network, with its features under these names; None for not giving them."""
+        """Return a module that runs the backbone and outputs a dict of feature maps.
+
+        `early` is the key for the early, high-resolution features, or None to omit them. `last` is the key for the
+        final features.
+        """
         names = {self.early[0]: early} if early is not None else {}
         return IntermediateLayerGetter(self.network, names | {self.last[0]: last})
 
@@ -148,7 +159,7 @@ def build_segmenter(
 
     Args:
         model_class: the model's class.
-        head: makes the head from the channels of the backbone's last features and the number of classes.
+        head: head factory, called with the channels of the backbone's last features and the number of classes.
         dilated: the backbone.
         num_classes: number of channels of the output.
         aux_loss: whether the model has an auxiliary head over the backbone's early features.

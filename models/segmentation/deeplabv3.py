@@ -1,9 +1,9 @@
 """DeepLabV3: parallel dilated convolutions at several rates over a dilated backbone.
 
 Source: Chen et al., "Rethinking Atrous Convolution for Semantic Image Segmentation", arXiv:1706.05587, section 3.3 and
-figure 5; the rates are those for an eighth of the resolution.
+figure 5. The dilation rates are the paper's for an output stride of 8.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class ASPPConv(nn.Sequential):
 
 
 class ASPPPooling(nn.Sequential):
-    """The image-level branch: the features' mean through a 1x1 convolution, the same at every pixel."""
+    """The image-level branch: global average pooling and a 1x1 convolution, broadcast to every pixel."""
 
     def __init__(self, in_channels: int, out_channels: int) -> None:
         super().__init__(nn.AdaptiveAvgPool2d(1), *_conv_norm_relu(in_channels, out_channels, kernel_size=1))
@@ -82,9 +82,9 @@ class ASPPPooling(nn.Sequential):
 
 
 class ASPP(nn.Module):
-    """Atrous spatial pyramid pooling: a 1x1 convolution, 3x3 ones at several rates, and the mean, joined by a 1x1 one.
+    """Atrous spatial pyramid pooling: parallel 1x1, dilated 3x3 and global pooling branches, merged by a 1x1 conv.
 
-    In training its batch norm over the mean needs a batch of at least two images.
+    Training needs at least two images per batch, because of the batch norm after the global pooling.
 
     Args:
         in_channels: channels of the features.
@@ -129,12 +129,12 @@ class DeepLabHead(nn.Sequential):
 
 
 class DeepLabV3(Segmenter):
-    """DeepLabV3, which gives logits (N, num_classes, H, W) for images (N, 3, H, W).
+    """DeepLabV3, which returns logits (N, num_classes, H, W) for images (N, 3, H, W).
 
     Args:
-        backbone: gives a dict with the features `out` and, with an auxiliary head, `aux`.
-        classifier: maps the features `out` to logits of their size.
-        aux_classifier: maps the features `aux` to logits of their size, whose loss helps training; None for none.
+        backbone: returns a dict with the features `out` and, with an auxiliary head, `aux`.
+        classifier: maps the features `out` to logits at the same resolution.
+        aux_classifier: maps the features `aux` to logits for an auxiliary training loss; None for no auxiliary head.
     """
 
 
@@ -149,10 +149,10 @@ def deeplabv3_resnet50(
     """Build DeepLabV3 on a dilated ResNet-50 (39.6 M parameters, 42.0 M with the auxiliary head).
 
     Args:
-        num_classes: number of channels of the output, the background among them; weights fix it.
-        aux_loss: whether the model has an auxiliary head over an earlier stage, for training; weights fix it to True.
-        weights_backbone: the backbone's own weights, a member of `ResNet50_Weights` or the name of one, used
-            only without `weights`; None for random ones.
+        num_classes: number of classes, including the background. Must match `weights`, if given.
+        aux_loss: whether the model has an auxiliary head on an earlier stage, for training. Always True with `weights`.
+        weights_backbone: pretrained backbone weights: a member of `ResNet50_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
     """
     dilated = DilatedBackbone.resnet(resnet50, weights_backbone, progress)
     return build_segmenter(DeepLabV3, DeepLabHead, dilated, num_classes, aux_loss)
@@ -169,10 +169,10 @@ def deeplabv3_resnet101(
     """Build DeepLabV3 on a dilated ResNet-101 (58.6 M parameters).
 
     Args:
-        num_classes: number of channels of the output, the background among them; weights fix it.
-        aux_loss: whether the model has an auxiliary head over an earlier stage, for training; weights fix it to True.
-        weights_backbone: the backbone's own weights, a member of `ResNet101_Weights` or the name of one, used
-            only without `weights`; None for random ones.
+        num_classes: number of classes, including the background. Must match `weights`, if given.
+        aux_loss: whether the model has an auxiliary head on an earlier stage, for training. Always True with `weights`.
+        weights_backbone: pretrained backbone weights: a member of `ResNet101_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
     """
     dilated = DilatedBackbone.resnet(resnet101, weights_backbone, progress)
     return build_segmenter(DeepLabV3, DeepLabHead, dilated, num_classes, aux_loss)
@@ -193,10 +193,10 @@ def deeplabv3_mobilenet_v3_large(
     """Build DeepLabV3 on a dilated MobileNetV3-Large (11.0 M parameters).
 
     Args:
-        num_classes: number of channels of the output, the background among them; weights fix it.
-        aux_loss: whether the model has an auxiliary head over an earlier stage, for training; weights fix it to True.
-        weights_backbone: the backbone's own weights, a member of `MobileNet_V3_Large_Weights` or the name of one, used
-            only without `weights`; None for random ones.
+        num_classes: number of classes, including the background. Must match `weights`, if given.
+        aux_loss: whether the model has an auxiliary head on an earlier stage, for training. Always True with `weights`.
+        weights_backbone: pretrained backbone weights: a member of `MobileNet_V3_Large_Weights`, its name, or None for
+            random initialization. Ignored if `weights` is given.
     """
     dilated = DilatedBackbone.mobilenet_v3_large(weights_backbone, progress)
     return build_segmenter(DeepLabV3, DeepLabHead, dilated, num_classes, aux_loss)

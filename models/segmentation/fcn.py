@@ -1,9 +1,9 @@
 """FCN: a fully convolutional head over a dilated ResNet.
 
 Source: Long, Shelhamer and Darrell, "Fully Convolutional Networks for Semantic Segmentation", CVPR 2015,
-arXiv:1411.4038. Dilation in the place of strides keeps an eighth of the resolution, so there are no skips.
+arXiv:1411.4038. Dilation keeps the output stride at 8, so this version has no skip connections.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ __all__ = ["FCN", "FCNHead", "FCN_ResNet50_Weights", "FCN_ResNet101_Weights", "f
 
 
 class FCN(Segmenter):
-    """FCN, which gives logits (N, num_classes, H, W) for images (N, 3, H, W).
+    """FCN, which returns logits (N, num_classes, H, W) for images (N, 3, H, W).
 
     Args:
-        backbone: gives a dict with the features `out` and, with an auxiliary head, `aux`.
-        classifier: maps the features `out` to logits of their size.
-        aux_classifier: maps the features `aux` to logits of their size, whose loss helps training; None for none.
+        backbone: returns a dict with the features `out` and, with an auxiliary head, `aux`.
+        classifier: maps the features `out` to logits at the same resolution.
+        aux_classifier: maps the features `aux` to logits for an auxiliary training loss; None for no auxiliary head.
     """
 
 
@@ -44,10 +44,10 @@ def fcn_resnet50(
     """Build FCN on a dilated ResNet-50 (33.0 M parameters, 35.3 M with the auxiliary head).
 
     Args:
-        num_classes: number of channels of the output, the background among them; weights fix it.
-        aux_loss: whether the model has an auxiliary head over an earlier stage, for training; weights fix it to True.
-        weights_backbone: the backbone's own weights, a member of `ResNet50_Weights` or the name of one, used
-            only without `weights`; None for random ones.
+        num_classes: number of classes, including the background. Must match `weights`, if given.
+        aux_loss: whether the model has an auxiliary head on an earlier stage, for training. Always True with `weights`.
+        weights_backbone: pretrained backbone weights: a member of `ResNet50_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
     """
     dilated = DilatedBackbone.resnet(resnet50, weights_backbone, progress)
     return build_segmenter(FCN, FCNHead, dilated, num_classes, aux_loss)
@@ -64,10 +64,10 @@ def fcn_resnet101(
     """Build FCN on a dilated ResNet-101 (51.9 M parameters).
 
     Args:
-        num_classes: number of channels of the output, the background among them; weights fix it.
-        aux_loss: whether the model has an auxiliary head over an earlier stage, for training; weights fix it to True.
-        weights_backbone: the backbone's own weights, a member of `ResNet101_Weights` or the name of one, used
-            only without `weights`; None for random ones.
+        num_classes: number of classes, including the background. Must match `weights`, if given.
+        aux_loss: whether the model has an auxiliary head on an earlier stage, for training. Always True with `weights`.
+        weights_backbone: pretrained backbone weights: a member of `ResNet101_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
     """
     dilated = DilatedBackbone.resnet(resnet101, weights_backbone, progress)
     return build_segmenter(FCN, FCNHead, dilated, num_classes, aux_loss)

@@ -2,7 +2,7 @@
 
 Source: Howard et al., "Searching for MobileNetV3", ICCV 2019, arXiv:1905.02244, section 6.4 and figure 10.
 
-In shapes, N is the number of images, and H and W are the height and width of an image or a map.
+In shapes, N is the number of images, and H and W are the height and width of an image or feature map.
 """
 
 from __future__ import annotations
@@ -20,17 +20,18 @@ from zoofleet.models.segmentation._segmenter import DilatedBackbone, check_image
 
 __all__ = ["LRASPP", "LRASPPHead", "LRASPP_MobileNet_V3_Large_Weights", "lraspp_mobilenet_v3_large"]
 
-fx.wrap("check_images")  # a branch that torch.fx would not trace
+# Make torch.fx record `check_images` as one call, because it cannot trace an `if` on the input's shape.
+fx.wrap("check_images")
 
 
 class LRASPPHead(nn.Module):
-    """Gates the coarse features by their global mean, brings them to the fine ones' size and adds both classifiers.
+    """Gates the coarse features with their global average, upsamples them, and sums the logits from both maps.
 
     Args:
         low_channels: channels of the fine, low-level features.
         high_channels: channels of the coarse, high-level features.
         num_classes: channels of the output.
-        inter_channels: channels to which the coarse features are brought.
+        inter_channels: channels that the coarse features are projected to.
     """
 
     def __init__(self, low_channels: int, high_channels: int, num_classes: int, inter_channels: int) -> None:
@@ -49,7 +50,10 @@ class LRASPPHead(nn.Module):
         self.high_classifier = nn.Conv2d(inter_channels, num_classes, kernel_size=1)
 
     def forward(self, low: Tensor, high: Tensor) -> Tensor:
-        """(N, low_channels, h, w) and (N, high_channels, h', w') -> logits (N, num_classes, h, w)."""
+        """Combine fine features `low` and coarse features `high` into class logits at the resolution of `low`.
+
+        `low` is (N, low_channels, h, w), `high` has `high_channels` channels, and the result is (N, num_classes, h, w).
+        """
         x = self.cbr(high) * self.scale(high)
         out: Tensor = self.low_classifier(low) + self.high_classifier(upsample(x, low))
         return out
@@ -59,11 +63,11 @@ class LRASPP(nn.Module):
     """Semantic segmentation with the LR-ASPP head.
 
     Args:
-        backbone: gives a dict with the features `low` and `high`.
+        backbone: returns a dict with the features `low` and `high`.
         low_channels: channels of `low`.
         high_channels: channels of `high`.
         num_classes: channels of the output.
-        inter_channels: channels to which the coarse features are brought.
+        inter_channels: channels that the coarse features are projected to.
     """
 
     def __init__(
@@ -77,7 +81,7 @@ class LRASPP(nn.Module):
         """Segment images.
 
         Args:
-            x: (N, 3, H, W) float, normalised as the weights' transforms do.
+            x: (N, 3, H, W) float, normalized with the weights' transforms.
 
         Returns:
             `out`: logits (N, num_classes, H, W).
@@ -101,10 +105,10 @@ def lraspp_mobilenet_v3_large(
     """Build LR-ASPP on a dilated MobileNetV3-Large (3.2 M parameters).
 
     Args:
-        num_classes: number of channels of the output, the background among them; weights fix it.
-        weights_backbone: the backbone's own weights, a member of `MobileNet_V3_Large_Weights` or the name of one, used
-            only without `weights`; None for random ones.
-        **kwargs: `inter_channels`, the option of `LRASPP`.
+        num_classes: number of classes, including the background. Must match `weights`, if given.
+        weights_backbone: pretrained backbone weights: a member of `MobileNet_V3_Large_Weights`, its name, or None for
+            random initialization. Ignored if `weights` is given.
+        **kwargs: `inter_channels`, passed to `LRASPP`.
     """
     dilated = DilatedBackbone.mobilenet_v3_large(weights_backbone, progress)
     return LRASPP(dilated.giving(early="low", last="high"), dilated.early[1], dilated.last[1], num_classes, **kwargs)

@@ -1,4 +1,4 @@
-"""The presets that turn images and clips into what a model takes."""
+"""Preprocessing presets that turn images and clips into model inputs."""
 
 from zoofleet.models.transforms._presets import (
     ImageClassification,

@@ -1,8 +1,8 @@
-"""Resizing, cropping and normalising with the arithmetic that the published weights were evaluated with.
+"""Resizing, cropping and normalization that match the preprocessing with which the published weights were evaluated.
 
-Pictures are Pillow images or tensors of shape (..., C, H, W), uint8 or floating point. Pillow images keep Pillow's own
-filters; tensors agree with them within 1/255, but for hard edges in pure black or white under bicubic, which
-overshoots: Pillow cuts that off after each axis, tensors once at the end.
+A `Picture` is a Pillow image or a uint8 or floating-point tensor (..., C, H, W). Pillow images use Pillow's filters.
+Tensors match them within 1/255, except at hard black or white edges with bicubic interpolation: Pillow clamps the
+overshoot after each axis, whereas tensors are clamped once at the end.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from zoofleet.models.ops._bytes import resize_bytes
 Picture = Image.Image | Tensor
 Interpolation = Literal["bilinear", "bicubic"]
 Size = int | tuple[int, int]
-"""One side, or (height, width), in pixels."""
+"""An image size in pixels: (height, width), or one number for a resize's shorter side or a square crop's side."""
 
 _PILLOW = {"bilinear": Image.Resampling.BILINEAR, "bicubic": Image.Resampling.BICUBIC}
 
 
 def checked(image: Picture) -> Picture:
-    """The image as RGB, if it is a Pillow image; a tensor is only looked at.
+    """Convert a Pillow image to RGB, or validate a tensor and return it unchanged.
 
     Raises:
-        InvalidArgumentError: neither an image nor a tensor (..., 3, H, W) of uint8 or floating point.
+        InvalidArgumentError: `image` is neither a Pillow image nor a uint8 or floating-point tensor (..., 3, H, W).
     """
     if isinstance(image, Image.Image):
         return image if image.mode == "RGB" else image.convert("RGB")
@@ -49,14 +49,14 @@ def checked(image: Picture) -> Picture:
 
 
 def size_of(image: Picture) -> tuple[int, int]:
-    """Height and width in pixels."""
+    """Return an image's height and width in pixels."""
     if isinstance(image, Image.Image):
         return image.height, image.width
     return image.shape[-2], image.shape[-1]
 
 
 def sides(size: Size) -> Sequence[int]:
-    """Return a size as `resize` takes it."""
+    """Wrap a single side length in a tuple, as `resize` expects. Return a sequence unchanged."""
     return size if isinstance(size, Sequence) else (size,)
 
 
@@ -65,7 +65,7 @@ def _square(size: Size) -> tuple[int, int]:
 
 
 def resized_size(image_size: tuple[int, int], size: Sequence[int]) -> tuple[int, int]:
-    """What `resize` makes of an image's height and width."""
+    """Return the height and width that `resize` produces for an image of `image_size`."""
     h, w = image_size
     if len(size) == 2:
         return size[0], size[1]
@@ -74,7 +74,7 @@ def resized_size(image_size: tuple[int, int], size: Sequence[int]) -> tuple[int,
 
 
 def resize(image: Picture, size: Sequence[int], mode: Interpolation, antialias: bool = True) -> Picture:
-    """Resize to (height, width), or with one number to that shorter side, the longer one rounded down.
+    """Resize to (height, width). A single number sets the shorter side, and the longer side is rounded down.
 
     A Pillow image is always antialiased; `antialias` is for tensors.
     """
@@ -87,25 +87,25 @@ def resize(image: Picture, size: Sequence[int], mode: Interpolation, antialias: 
     work = flat if flat.dtype in (torch.float32, torch.float64) else flat.float()
     done = F.interpolate(work, out, mode=mode, align_corners=False, antialias=antialias)
     if image.dtype == torch.uint8:
-        done = done.round().clamp(0, 255)  # bicubic overshoots
-    return done.to(image.dtype).reshape(*image.shape[:-2], *out)  # (..., C, H', W')
+        done = done.round().clamp(0, 255)  # bicubic interpolation can produce values outside [0, 255]
+    return done.to(image.dtype).reshape(*image.shape[:-2], *out)  # (..., C, new height, new width)
 
 
 def center_crop(image: Picture, size: tuple[int, int]) -> Picture:
-    """The middle (height, width); what an image lacks is added as black, the odd pixel right and below."""
+    """Crop the center (height, width). Pad a smaller image with black, with any odd pixel at the right or bottom."""
     h, w = size_of(image)
     ch, cw = size
     top, left = crop_origin((h, w), size)
     if isinstance(image, Image.Image):
-        return image.crop((left, top, left + cw, top + ch))  # outside is black
+        return image.crop((left, top, left + cw, top + ch))  # Pillow fills areas outside the image with black
     inside = image[..., max(top, 0) : max(top, 0) + min(ch, h), max(left, 0) : max(left, 0) + min(cw, w)]
     pad_left, pad_top = max(-left, 0), max(-top, 0)
     return F.pad(inside, (pad_left, max(cw - w, 0) - pad_left, pad_top, max(ch - h, 0) - pad_top))
 
 
 def crop_origin(image_size: tuple[int, int], size: tuple[int, int]) -> tuple[int, int]:
-    """Top and left of the middle (height, width); negative where the image is smaller."""
-    # An odd margin is halved to the nearest even number, in the way the reference rounds.
+    """Return the top and left of a center crop of `size`. They are negative if the image is smaller than the crop."""
+    # For an odd margin, `round` rounds half to even, which matches torchvision.
     top, left = (
         round((have - want) / 2) if want <= have else -((want - have) // 2)
         for have, want in zip(image_size, size, strict=True)
@@ -114,14 +114,14 @@ def crop_origin(image_size: tuple[int, int], size: tuple[int, int]) -> tuple[int
 
 
 def to_bytes(image: Picture) -> Tensor:
-    """uint8 tensor (C, H, W), channels last in memory, of a Pillow image; a tensor as it is."""
+    """Convert a Pillow image to a channels-last uint8 tensor (C, H, W). Return a tensor unchanged."""
     if isinstance(image, Image.Image):
         return torch.from_numpy(np.require(image, np.uint8, "W")).permute(2, 0, 1)
     return image
 
 
 def to_float(image: Picture) -> Tensor:
-    """Float tensor (..., C, H, W) in [0, 1]; a floating-point tensor is taken to be in that range already."""
+    """Convert to a float tensor (..., C, H, W) in [0, 1]. A floating-point tensor is returned unchanged."""
     image = to_bytes(image)
     if image.dtype == torch.uint8:
         return image.to(torch.float32, memory_format=torch.contiguous_format).div_(255)
@@ -144,7 +144,7 @@ def resize_crop_normalize(
     interpolation: Interpolation,
     antialias: bool,
 ) -> Tensor:
-    """`resize`, `center_crop`, `to_float` and `normalize`, for Pillow images in one go with the same result."""
+    """Apply `resize`, `center_crop`, `to_float` and `normalize`. Pillow images use a fused kernel if possible."""
     crop = _square(crop_size)
     if isinstance(image, Image.Image):
         out = resized_size(size_of(image), sides(resize_size))
@@ -162,16 +162,19 @@ def resize_crop_bytes(
     *,
     pin_memory: bool,
 ) -> Tensor:
-    """`resize`, `center_crop` and `to_bytes` in one pass, with the same result. None skips a step.
+    """Resize and center-crop a Pillow image in one pass, and return a uint8 tensor (3, height, width).
 
-    An image that was decoded at a reduced size is resized to the size that the original would get.
+    A size of None skips that step. If the image was downscaled while it was decoded, the output size is computed from
+    its original size, so that it is the same as after a full decode.
     """
     image = image if image.mode == "RGB" else image.convert("RGB")
     out = size_of(image) if resize_size is None else resized_size(original_size(image), sides(resize_size))
     if not _is_width_first(size_of(image), out):
         image = image.resize(out[::-1], _PILLOW[interpolation])
     pixels = pixels_of(image)
-    is_dense = pixels.flags.carray and min(pixels.strides) > 0  # NumPy ignores the stride of a mirrored single row
+    # Whether torch can use the array without a copy. The strides are checked too, because NumPy calls a flipped image
+    # of a single row contiguous although it has a negative stride, which torch rejects.
+    is_dense = pixels.flags.carray and min(pixels.strides) > 0
     if resize_size is None and crop_size is None and not pin_memory and is_dense:
         return torch.from_numpy(pixels).permute(2, 0, 1)
     crop = out if crop_size is None else _square(crop_size)
@@ -186,7 +189,11 @@ def resizing_of(
     crop_size: Size | None = None,
     interpolation: Interpolation = "bilinear",
 ) -> Resizing | None:
-    """Return the steps of `resize_crop_bytes` for an image's decoded and original size. None if they need Pillow."""
+    """Return the settings with which the native batch kernel resizes and crops an image like `resize_crop_bytes`.
+
+    Return None if the kernel cannot reproduce Pillow's result. `size` is the decoded image's (height, width), and
+    `original` is its size before any downscaling by the decoder.
+    """
     out = size if resize_size is None else resized_size(original, sides(resize_size))
     if interpolation not in FILTERS or not _is_width_first(size, out):
         return None
@@ -196,7 +203,11 @@ def resizing_of(
 
 
 def _is_width_first(size: tuple[int, int], out: tuple[int, int]) -> bool:
-    """Whether Pillow resizes the width first, as our kernel does."""
-    # Where the height loses more than twice as many pixels as the width, Pillow 13 begins with the height; earlier ones
-    # never do.
+    """Return whether Pillow resizes the width before the height, for (height, width) `size` to `out`.
+
+    The order affects rounding. The native resize kernel always starts with the width, so it matches Pillow only if this
+    is true.
+    """
+    # Pillow 13 starts with the height if it loses more than twice as many pixels as the width. Earlier versions always
+    # start with the width.
     return size[0] - out[0] <= 2 * max(size[1] - out[1], 0)

@@ -1,4 +1,4 @@
-"""Transforms presets: one for each way in which published weights want their input."""
+"""Preprocessing presets, one for each kind of input that the published weights expect."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _KINETICS_STD: Final = (0.22803, 0.22145, 0.216989)
 
 
 def _levels(mean: Sequence[float] = (0.0,) * 3, std: Sequence[float] = (1.0,) * 3) -> Tensor:
-    """Return the normalised value of each byte in each channel, float32 (3, 256)."""
+    """Return the lookup table, float32 (3, 256), of the normalized value for each channel and byte value."""
     return normalize(to_float(torch.arange(256, dtype=torch.uint8).expand(3, 1, 256)), mean, std)[:, 0]
 
 
@@ -44,15 +44,15 @@ class _Preset(nn.Module):
 
 
 class ImageClassification(_Preset):
-    """Resize the shorter side, crop the middle, normalise.
+    """Resize the shorter side, crop the center, and normalize.
 
     Args:
         crop_size: side of the square output in pixels, or (height, width).
         resize_size: length of the shorter side before the crop in pixels, or (height, width).
-        mean: one value for each of R, G and B in [0, 1].
-        std: one value for each of R, G and B.
+        mean: normalization mean of R, G and B, for values in [0, 1].
+        std: normalization standard deviation of R, G and B.
         interpolation: `bilinear` or `bicubic`.
-        antialias: filter tensors before they shrink; Pillow images always are.
+        antialias: whether to antialias tensors when downscaling. Pillow images are always antialiased.
     """
 
     def __init__(
@@ -74,7 +74,10 @@ class ImageClassification(_Preset):
         self.antialias = antialias
 
     def forward(self, image: Picture) -> Tensor:
-        """PIL image, or uint8 or float tensor (..., 3, H, W), to a float tensor (..., 3, crop_size, crop_size)."""
+        """Resize, crop and normalize an image into a float tensor (..., 3, crop_size, crop_size).
+
+        The input is a PIL image, or a uint8 or float tensor (..., 3, H, W).
+        """
         return resize_crop_normalize(
             checked(image),
             self.resize_size,
@@ -86,27 +89,34 @@ class ImageClassification(_Preset):
         )
 
     def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
-        """PIL image to the bytes, uint8 (3, crop_size, crop_size), whose `levels` are what `forward` gives."""
+        """Resize and crop a PIL image to a uint8 tensor (3, crop_size, crop_size), without normalizing it.
+
+        Looking up each byte in the table from `levels()` gives the same result as `forward`.
+        """
         return resize_crop_bytes(image, self.resize_size, self.crop_size, self.interpolation, pin_memory=pin_memory)
 
     def resizing(self, size: tuple[int, int], original: tuple[int, int]) -> Resizing | None:
-        """Return the steps of `pixels` for an image's decoded and original (H, W). None if they need Pillow."""
+        """Return the settings for the native batch resize kernel that give the same image as the `pixels` method.
+
+        Return None if the kernel cannot reproduce Pillow's result. `size` is the decoded image's (height, width), and
+        `original` is its size before any downscaling by the decoder.
+        """
         return resizing_of(size, original, self.resize_size, self.crop_size, self.interpolation)
 
     def levels(self) -> Tensor:
-        """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""
+        """Return a float32 lookup table (3, 256), where [c, v] is the preprocessed value of byte v in channel c."""
         return _levels(self.mean, self.std)
 
 
 class SemanticSegmentation(_Preset):
-    """Resize the shorter side and normalise; nothing is cropped.
+    """Resize the shorter side and normalize; nothing is cropped.
 
     Args:
         resize_size: length of the shorter side in pixels, or (height, width); None to keep the image's size.
-        mean: one value for each of R, G and B in [0, 1].
-        std: one value for each of R, G and B.
+        mean: normalization mean of R, G and B, for values in [0, 1].
+        std: normalization standard deviation of R, G and B.
         interpolation: `bilinear` or `bicubic`.
-        antialias: filter tensors before they shrink; Pillow images always are.
+        antialias: whether to antialias tensors when downscaling. Pillow images are always antialiased.
     """
 
     def __init__(
@@ -126,19 +136,29 @@ class SemanticSegmentation(_Preset):
         self.antialias = antialias
 
     def forward(self, image: Picture) -> Tensor:
-        """PIL image, or uint8 or float tensor (..., 3, H, W), to a normalised float tensor (..., 3, H', W')."""
+        """Resize and normalize an image into a float tensor (..., 3, H', W').
+
+        The input is a PIL image, or a uint8 or float tensor (..., 3, H, W).
+        """
         return normalize(to_float(self._resized(image)), self.mean, self.std)
 
     def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
-        """PIL image to the bytes, uint8 (3, H', W'), whose `levels` are what `forward` gives."""
+        """Resize a PIL image to a uint8 tensor (3, H', W'), without normalizing it.
+
+        Looking up each byte in the table from `levels()` gives the same result as `forward`.
+        """
         return resize_crop_bytes(image, self.resize_size, None, self.interpolation, pin_memory=pin_memory)
 
     def resizing(self, size: tuple[int, int], original: tuple[int, int]) -> Resizing | None:
-        """Return the steps of `pixels` for an image's decoded and original (H, W). None if they need Pillow."""
+        """Return the settings for the native batch resize kernel that give the same image as the `pixels` method.
+
+        Return None if the kernel cannot reproduce Pillow's result. `size` is the decoded image's (height, width), and
+        `original` is its size before any downscaling by the decoder.
+        """
         return resizing_of(size, original, self.resize_size, None, self.interpolation)
 
     def levels(self) -> Tensor:
-        """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""
+        """Return a float32 lookup table (3, 256), where [c, v] is the preprocessed value of byte v in channel c."""
         return _levels(self.mean, self.std)
 
     def _resized(self, image: Picture) -> Picture:
@@ -149,33 +169,43 @@ class SemanticSegmentation(_Preset):
 
 
 class ObjectDetection(_Preset):
-    """Only scale to [0, 1]: detectors resize and normalise themselves."""
+    """Scale to [0, 1] only. Detectors do their own resizing and normalization."""
 
     def forward(self, image: Picture) -> Tensor:
-        """PIL image, or uint8 or float tensor (..., 3, H, W), to a float tensor (..., 3, H, W) in [0, 1]."""
+        """Convert an image to a float tensor (..., 3, H, W) with values in [0, 1].
+
+        The input is a PIL image, or a uint8 or float tensor (..., 3, H, W).
+        """
         return to_float(checked(image))
 
     def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
-        """PIL image to the bytes, uint8 (3, H, W), whose `levels` are what `forward` gives."""
+        """Convert a PIL image to a uint8 tensor (3, H, W), without scaling its values.
+
+        Looking up each byte in the table from `levels()` gives the same result as `forward`.
+        """
         return resize_crop_bytes(image, pin_memory=pin_memory)
 
     def resizing(self, size: tuple[int, int], original: tuple[int, int]) -> Resizing | None:
-        """Return the steps of `pixels` for an image's decoded and original (H, W). None if they need Pillow."""
+        """Return the settings for the native batch resize kernel that give the same image as the `pixels` method.
+
+        Return None if the kernel cannot reproduce Pillow's result. `size` is the decoded image's (height, width), and
+        `original` is its size before any downscaling by the decoder.
+        """
         return resizing_of(size, original)
 
     def levels(self) -> Tensor:
-        """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""
+        """Return a float32 lookup table (3, 256), where [c, v] is the preprocessed value of byte v in channel c."""
         return _levels()
 
 
 class VideoClassification(_Preset):
-    """Resize and crop every frame, normalise, and put channels before time.
+    """Resize and crop every frame, normalize, and put channels before time.
 
     Args:
         crop_size: (height, width) of the output in pixels.
         resize_size: (height, width) before the crop, or (shorter side,) alone, in pixels.
-        mean: one value for each of R, G and B in [0, 1].
-        std: one value for each of R, G and B.
+        mean: normalization mean of R, G and B, for values in [0, 1].
+        std: normalization standard deviation of R, G and B.
         interpolation: `bilinear` or `bicubic`.
     """
 
@@ -196,10 +226,12 @@ class VideoClassification(_Preset):
         self.interpolation = interpolation
 
     def forward(self, clip: Picture) -> Tensor:
-        """uint8 or float tensor (T, 3, H, W) or (N, T, 3, H, W) to a float tensor (3, T, h, w) or (N, 3, T, h, w).
+        """Resize, crop and normalize a uint8 or float clip of T frames, and move its channels before its time axis.
+
+        This maps (T, 3, H, W) to float (3, T, *crop_size). A leading batch axis is kept.
 
         Raises:
-            InvalidArgumentError: another shape or type.
+            InvalidArgumentError: the clip has a different shape or type.
         """
         if not isinstance(clip, Tensor) or clip.ndim not in (4, 5):
             got = tuple(clip.shape) if isinstance(clip, Tensor) else type(clip).__name__
@@ -214,19 +246,25 @@ class OpticalFlow(_Preset):
     """Scale both images to [-1, 1]; their sides must be divisible by 8 for RAFT."""
 
     def forward(self, first: Picture, second: Picture) -> tuple[Tensor, Tensor]:
-        """Two PIL images, or uint8 or float tensors (..., 3, H, W), to two float tensors (..., 3, H, W) in [-1, 1]."""
+        """Convert two images to float tensors (..., 3, H, W) with values in [-1, 1].
+
+        Each input is a PIL image, or a uint8 or float tensor (..., 3, H, W).
+        """
         return self.single(first), self.single(second)
 
     def single(self, image: Picture) -> Tensor:
-        """One of the two to what `forward` makes of it."""
+        """Preprocess one image of a pair, as `forward` does."""
         return normalize(to_float(checked(image)), (0.5,) * 3, (0.5,) * 3).contiguous()
 
     def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
-        """One of the two PIL images to the bytes, uint8 (3, H, W), whose `levels` are what `forward` gives."""
+        """Convert a PIL image to a uint8 tensor (3, H, W), without scaling its values.
+
+        Looking up each byte in the table from `levels()` gives the same result as `forward`.
+        """
         return resize_crop_bytes(image, pin_memory=pin_memory)
 
     def levels(self) -> Tensor:
-        """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""
+        """Return a float32 lookup table (3, 256), where [c, v] is the preprocessed value of byte v in channel c."""
         return _levels((0.5,) * 3, (0.5,) * 3)
 
 
@@ -237,6 +275,10 @@ _PRESETS: Final[Mapping[str, type[_Preset]]] = {
 
 
 def preset(row: Mapping[str, Any]) -> Callable[..., nn.Module]:
-    """Factory of the preset that a `transforms` row of the catalog names, with the row's parameters."""
+    """Return a factory for the preprocessing module that a weight set's `transforms` entry in the catalog describes.
+
+    For example, `{"preset": "ImageClassification", "crop_size": 224}` gives `partial(ImageClassification,
+    crop_size=224)`.
+    """
     params = {k: tuple(v) if isinstance(v, list) else v for k, v in row.items() if k != "preset"}
     return functools.partial(_PRESETS[row["preset"]], **params)

@@ -1,4 +1,4 @@
-"""Video classification models: clips in, logits over Kinetics-400 out."""
+"""Video classification models, which return Kinetics-400 logits for clips."""
 
 from zoofleet.models.video.mvit import (
     MViT,

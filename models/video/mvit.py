@@ -3,11 +3,11 @@
 Sources: Fan et al., "Multiscale Vision Transformers", ICCV 2021, arXiv:2104.11227; Li et al., "MViTv2: Improved
 Multiscale Vision Transformers for Classification and Detection", CVPR 2022, arXiv:2112.01526.
 
-A clip is a sequence of tokens: one for the class, then those of the map in the order of time, height and width.
+A clip is a sequence of tokens: the class token, then the feature map's tokens in (time, height, width) order.
 
-In shapes, N is the number of clips, C the number of channels, T, H and W are the frames, height and width of a clip or
-a map, with a prime for those after a layer that shrinks it, L is the number of tokens, and Q and K are the numbers of
-tokens but the class's among queries and keys.
+In shapes, N is the number of clips, C the number of channels, and L the number of tokens. T, H and W are the frames,
+height and width of a clip or feature map, and T', H' and W' the same after downsampling. Q and K are the numbers of
+query and key tokens, excluding the class token.
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ from zoofleet.models._weight_sets import MViT_V1_B_Weights, MViT_V2_S_Weights
 __all__ = ["MSBlockConfig", "MViT", "MViT_V1_B_Weights", "MViT_V2_S_Weights", "mvit_v1_b", "mvit_v2_s"]
 
 Size = tuple[int, int, int]
-"""In time, height and width."""
+"""A size as (time, height, width)."""
 
 _LayerNorm = functools.partial(nn.LayerNorm, eps=1e-6)
 
 
 @dataclass(frozen=True)
 class MSBlockConfig:
-    """One block.
+    """The configuration of one `MultiscaleBlock`.
 
     Attributes:
         num_heads: number of attention heads.
-        input_channels: length of a token before the block.
-        output_channels: length of a token after it.
+        input_channels: embedding dimension of the block's input.
+        output_channels: embedding dimension of the block's output.
         kernel_q: kernel size of the convolution that pools queries; all 1, with a stride of 1, for no pooling.
-        kernel_kv: kernel size of those that pool keys and values.
-        stride_q: stride of the convolution that pools queries, by which the block shrinks the map.
-        stride_kv: stride of those that pool keys and values.
+        kernel_kv: kernel size of the convolutions that pool keys and values.
+        stride_q: stride of the convolution that pools queries, which is the block's downsampling factor.
+        stride_kv: stride of the convolutions that pool keys and values.
     """
 
     num_heads: int
@@ -66,8 +66,8 @@ class Pool(nn.Module):
     """Pool the tokens of a map and leave the class token as it is.
 
     Args:
-        pool: (N, C, T, H, W) to (N, C, T', H', W').
-        norm: over all tokens, after the pooling; None for none.
+        pool: the pooling layer, from (N, C, T, H, W) to (N, C, T', H', W').
+        norm: an optional normalization layer, applied to all tokens after the pooling.
     """
 
     def __init__(self, pool: nn.Module, norm: nn.Module | None = None) -> None:
@@ -76,17 +76,20 @@ class Pool(nn.Module):
         self.norm_act = nn.Sequential() if norm is None else nn.Sequential(norm)
 
     def forward(self, x: Tensor, size: Size) -> tuple[Tensor, Size]:
-        """(N, heads, 1 + T * H * W, C) and its (T, H, W) to (N, heads, 1 + T' * H' * W', C) and (T', H', W')."""
+        """Pool the tokens of a feature map of `size` (T, H, W), and return them with the map's size after pooling.
+
+        `x` is (N, heads, 1 + T * H * W, C). Its first token is the class token, which is not pooled.
+        """
         n, heads, _, channels = x.shape
         maps = x[:, :, 1:].mT.reshape(n * heads, channels, *size)  # (N * heads, C, T, H, W)
         maps = self.pool(maps)
-        pooled = maps.reshape(n, heads, channels, -1).mT  # (N, heads, T' * H' * W', C)
+        pooled = maps.reshape(n, heads, channels, -1).mT  # Back to tokens: (N, heads, pooled tokens, C).
         time, height, width = maps.shape[2:]
         return self.norm_act(torch.cat([x[:, :, :1], pooled], dim=2)), (time, height, width)
 
 
 def _conv_pool(channels: int, kernel: Size, stride: Size, norm_layer: Layer) -> Pool | None:
-    """Pooling by a convolution of each channel; None where it would change nothing."""
+    """Return a pooling layer that uses a depthwise convolution, or None if the kernel and stride are all 1."""
     if math.prod(kernel) == 1 and math.prod(stride) == 1:
         return None
     padding = (kernel[0] // 2, kernel[1] // 2, kernel[2] // 2)
@@ -95,12 +98,12 @@ def _conv_pool(channels: int, kernel: Size, stride: Size, norm_layer: Layer) -> 
 
 
 def _at_distances(table: Tensor, queries: int, keys: int) -> Tensor:
-    """The entries of a table of relative positions, for each query and key on one axis.
+    """Look up the relative position embedding for each (query, key) pair along one axis.
 
     Args:
-        table: (distances, C); resampled if it was made for a map of another size.
-        queries: on this axis.
-        keys: on this axis; where they differ in number, both are spread over the same length.
+        table: (distances, C). It is interpolated if it was built for a different size.
+        queries: number of query positions on this axis.
+        keys: number of key positions on this axis. If the numbers differ, both are scaled to the same extent.
 
     Returns:
         (queries, keys, C)
@@ -118,15 +121,15 @@ class MultiscaleAttention(nn.Module):
     """Self-attention whose queries, keys and values are pooled first.
 
     Args:
-        input_size: size of the map for which relative positions are made.
-        embed_dim: length of a token before it.
-        output_dim: length of a token after it.
-        config: heads and pooling.
+        input_size: the feature map size that the relative position embeddings are built for.
+        embed_dim: embedding dimension of the input.
+        output_dim: embedding dimension of the output.
+        config: the number of heads and the pooling settings.
         residual_pool: add the pooled queries to the result.
-        residual_with_cls_embed: add that of the class token too.
-        rel_pos_embed: let a query's products with learned vectors, one for each distance, bias its attention.
-        dropout: probability on the output.
-        norm_layer: makes a normalisation layer from its number of channels.
+        residual_with_cls_embed: include the class token in that residual connection.
+        rel_pos_embed: add a learned relative position bias to the attention logits.
+        dropout: dropout probability after the output projection.
+        norm_layer: normalization layer factory, called with the number of channels.
     """
 
     def __init__(
@@ -161,7 +164,12 @@ class MultiscaleAttention(nn.Module):
             self.rel_pos_t = nn.Parameter(nn.init.trunc_normal_(torch.empty(time, head_dim), std=0.02))
 
     def _position_bias(self, q: Tensor, q_size: Size, k_size: Size) -> Tensor:
-        """(N, heads, 1 + Q, C) to (N, heads, 1 + Q, 1 + K); 0 for the class token."""
+        """Return the relative position bias of the attention logits: (N, heads, 1 + queries, 1 + keys).
+
+        `q` is (N, heads, 1 + queries, C), with the class token first. `q_size` and `k_size` are the (time, height,
+        width) of the query and key maps. The bias is the sum, over these three axes, of each query's dot product with
+        the embedding of its distance to the key. It is 0 for the class token.
+        """
         maps = q[:, :, 1:].reshape(*q.shape[:2], *q_size, q.shape[3])  # (N, heads, T, H, W, C)
         time, height, width = (
             _at_distances(table, queries, keys)
@@ -173,13 +181,17 @@ class MultiscaleAttention(nn.Module):
             torch.einsum("nythwc,tkc->nythwk", maps, time)[..., :, None, None]
             + torch.einsum("nythwc,hkc->nythwk", maps, height)[..., None, :, None]
             + torch.einsum("nythwc,wkc->nythwk", maps, width)[..., None, None, :]
-        )  # (N, heads, T, H, W, T', H', W')
+        )  # (N, heads, *q_size, *k_size)
         return F.pad(bias.reshape(*q.shape[:2], math.prod(q_size), math.prod(k_size)), (1, 0, 1, 0))
 
     def forward(self, x: Tensor, size: Size) -> tuple[Tensor, Size]:
-        """(N, 1 + T * H * W, embed_dim) and its (T, H, W) to (N, 1 + T' * H' * W', output_dim) and (T', H', W')."""
-        qkv = self.qkv(x).reshape(*x.shape[:2], 3, self.num_heads, -1)  # (N, L, 3, heads, head_dim)
-        q, k, v = qkv.permute(2, 0, 3, 1, 4)  # each (N, heads, L, head_dim)
+        """Apply attention to the tokens of a feature map of `size` (T, H, W), preceded by the class token.
+
+        `x` is (N, 1 + T * H * W, embed_dim). Pooling the queries can shrink the map, so return both the output (N, 1 +
+        pooled tokens, output_dim) and the map's new size.
+        """
+        qkv = self.qkv(x).reshape(*x.shape[:2], 3, self.num_heads, -1)  # (N, tokens, 3, heads, head_dim)
+        q, k, v = qkv.permute(2, 0, 3, 1, 4)  # each (N, heads, tokens, head_dim)
         q_size = k_size = size
         if self.pool_q is not None:
             q, q_size = self.pool_q(q, size)
@@ -187,7 +199,7 @@ class MultiscaleAttention(nn.Module):
             k, k_size = self.pool_k(k, size)
             v, _ = self.pool_v(v, size)
         bias = self._position_bias(q, q_size, k_size) if self.rel_pos_embed else None
-        y = F.scaled_dot_product_attention(q, k, v, bias)  # (N, heads, 1 + Q, head_dim)
+        y = F.scaled_dot_product_attention(q, k, v, bias)  # (N, heads, class token + pooled queries, head_dim)
         if self.residual_pool and self.residual_with_cls_embed:
             y = y + q
         elif self.residual_pool:
@@ -196,18 +208,18 @@ class MultiscaleAttention(nn.Module):
 
 
 class MultiscaleBlock(nn.Module):
-    """Pooled attention and an MLP, each normalised before and with a shortcut.
+    """Pooled attention and an MLP, each with pre-normalization and a residual connection.
 
     Args:
-        input_size: size of the map for which relative positions are made.
+        input_size: the feature map size that the relative position embeddings are built for.
         config: channels, heads and pooling.
         residual_pool: add the pooled queries to the attention's result.
-        residual_with_cls_embed: add that of the class token too.
-        rel_pos_embed: let a query's products with learned vectors, one for each distance, bias its attention.
+        residual_with_cls_embed: include the class token in that residual connection.
+        rel_pos_embed: add a learned relative position bias to the attention logits.
         proj_after_attn: change the number of channels in the attention rather than in the MLP.
-        dropout: probability after the attention and after each layer of the MLP.
+        dropout: dropout probability after the attention and after each layer of the MLP.
         stochastic_depth_prob: probability with which either branch is dropped.
-        norm_layer: makes a normalisation layer from its number of channels.
+        norm_layer: normalization layer factory, called with the number of channels.
     """
 
     def __init__(
@@ -249,7 +261,11 @@ class MultiscaleBlock(nn.Module):
         self.project = nn.Linear(before, after) if before != after else None
 
     def forward(self, x: Tensor, size: Size) -> tuple[Tensor, Size]:
-        """(N, 1 + T * H * W, C) and its (T, H, W) to (N, 1 + T' * H' * W', C') and (T', H', W')."""
+        """Apply the block to the tokens of a feature map of `size` (T, H, W), preceded by the class token.
+
+        `x` is (N, 1 + T * H * W, input channels). The block may downsample the map, so return both the output (N, 1 +
+        remaining tokens, output channels) and the map's new size.
+        """
         y = self.norm1(x)
         attended, new_size = self.attn(y, size)
         skip = self.project(y) if self.project is not None and self.proj_after_attn else x
@@ -263,13 +279,13 @@ class MultiscaleBlock(nn.Module):
 
 
 class PositionalEncoding(nn.Module):
-    """Put the class token before a map's tokens and, where wanted, add what is learned for each place and time.
+    """Prepend the class token and, optionally, add learned absolute spatial and temporal position embeddings.
 
     Args:
-        embed_size: length of a token.
+        embed_size: embedding dimension.
         spatial_size: height and width of the map.
-        temporal_size: its length.
-        rel_pos_embed: add nothing, since the attention knows positions.
+        temporal_size: length of the map in time.
+        rel_pos_embed: if True, add no position embeddings, because the attention layers use relative ones.
     """
 
     def __init__(self, embed_size: int, spatial_size: tuple[int, int], temporal_size: int, rel_pos_embed: bool) -> None:
@@ -282,7 +298,7 @@ class PositionalEncoding(nn.Module):
             self.class_pos = nn.Parameter(torch.zeros(embed_size))
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, T * H * W, embed_size) to (N, 1 + T * H * W, embed_size)."""
+        """Prepend the class token to tokens (N, T * H * W, embed_size), and add any absolute position embeddings."""
         x = torch.cat([self.class_token.expand(x.shape[0], 1, -1), x], dim=1)  # (N, 1 + T * H * W, embed_size)
         if self.rel_pos_embed:
             return x
@@ -291,28 +307,29 @@ class PositionalEncoding(nn.Module):
 
 
 class MViT(nn.Module):
-    """Overlapping patches, blocks of pooled attention, and a linear classifier over what the class token became.
+    """MViT: an overlapping patch embedding, pooled attention blocks, and a linear classifier on the class token.
 
     Args:
         spatial_size: height and width of the input in pixels.
-        temporal_size: its length in frames.
+        temporal_size: number of input frames.
         block_setting: the blocks in order.
         residual_pool: add the pooled queries to each attention's result.
-        residual_with_cls_embed: also that of the class token.
-        rel_pos_embed: relative positions in each attention rather than absolute ones before the first block; they are
-            resampled for clips of another size.
+        residual_with_cls_embed: include the class token in that residual connection.
+        rel_pos_embed: use relative position embeddings in each attention layer, instead of absolute ones before the
+            first block. Relative embeddings are interpolated for clips of other sizes.
         proj_after_attn: change the number of channels in the attention rather than in the MLP.
-        dropout: probability before the classifier.
-        attention_dropout: probability after each attention and after each layer of the MLPs.
-        stochastic_depth_prob: that of the last block; it grows evenly from 0 at the first.
-        num_classes: length of the output.
-        norm_layer: over the last axis, made with the number of channels.
-        patch_embed_kernel: kernel size of the convolution that makes tokens of patches.
+        dropout: dropout probability before the classifier.
+        attention_dropout: dropout probability after each attention and after each layer of the MLPs.
+        stochastic_depth_prob: stochastic depth probability of the last block. It increases linearly from 0 at the
+            first.
+        num_classes: number of classes.
+        norm_layer: factory for a normalization layer over the last axis, called with the number of channels.
+        patch_embed_kernel: kernel size of the patch embedding convolution.
         patch_embed_stride: stride of that convolution.
         patch_embed_padding: padding of that convolution.
 
     Raises:
-        InvalidArgumentError: no blocks, or a size that `patch_embed_stride` does not divide.
+        InvalidArgumentError: `block_setting` is empty, or the input size is not divisible by `patch_embed_stride`.
     """
 
     def __init__(
@@ -381,21 +398,21 @@ class MViT(nn.Module):
         """Classify clips.
 
         Args:
-            x: (N, 3, T, H, W) float, normalised as the weights' transforms do; with absolute positions of the size
-                that the model is built for.
+            x: (N, 3, T, H, W) float, normalized with the weights' transforms. With absolute position embeddings, T, H
+                and W must be the size that the model was built for.
 
         Returns:
             Logits (N, num_classes).
 
         Raises:
-            InvalidArgumentError: the input is of another shape.
+            InvalidArgumentError: the input has the wrong shape.
         """
         if x.ndim != 5 or x.shape[1] != 3 or (x.shape[2:] != self.input_size and not self.rel_pos_embed):
             sizes = ["T", "H", "W"] if self.rel_pos_embed else [str(s) for s in self.input_size]
             raise InvalidArgumentError(f"clips of shape {tuple(x.shape)}: the model takes (N, 3, {', '.join(sizes)})")
-        x = self.conv_proj(x)  # (N, C, T', H', W')
+        x = self.conv_proj(x)  # Patch embeddings: (N, C, time, height, width).
         size = x.shape[2:]
-        x = self.pos_encoding(x.flatten(2).mT)  # (N, 1 + T' * H' * W', C)
+        x = self.pos_encoding(x.flatten(2).mT)  # (N, class token + patches, C)
         for block in self.blocks:
             x, size = block(x, size)
         logits: Tensor = self.head(self.norm(x)[:, 0])
@@ -418,14 +435,13 @@ def _mvit(
 
 
 def _block_setting(proj_after_attn: bool, kernel_q: Size) -> list[MSBlockConfig]:
-    """Sixteen blocks, of which the second, fourth and fifteenth halve height and width.
+    """Return the configurations of the 16 blocks. The 2nd, 4th and 15th halve the height and width.
 
     Args:
-        proj_after_attn: whether the block in which the number of channels grows is the one that halves the map, or the
-            one before it.
-        kernel_q: kernel size of the pooling of queries in the blocks that keep the map's size.
+        proj_after_attn: if True, the channels increase in each downsampling block; otherwise in the block before it.
+        kernel_q: kernel size for query pooling in the blocks that do not downsample.
     """
-    widths = [96] + [192] * 2 + [384] * 11 + [768] * 2  # of the attention
+    widths = [96] + [192] * 2 + [384] * 11 + [768] * 2  # attention dimension of each block
     channels = [96, *widths] if proj_after_attn else [*widths, 768]
     strides_kv = [8] + [4] * 2 + [2] * 11 + [1] * 2
     return [
@@ -446,7 +462,10 @@ _TRAINED_SIZE: Final = {
     "spatial_size": lambda meta: tuple(meta["min_size"]),
     "temporal_size": lambda meta: meta["min_temporal_size"],
 }
-"""Position embeddings are of the size that weights were trained with."""
+"""Maps the builder arguments that published weights determine to functions that read them from the weights' `meta`.
+
+The clip size cannot be chosen freely with such weights, because the shapes of the position embeddings depend on it.
+"""
 
 
 @register_model(weights=MViT_V1_B_Weights, fixed=_TRAINED_SIZE)
@@ -457,11 +476,11 @@ def mvit_v1_b(
     stochastic_depth_prob: float = 0.2,
     **kwargs: Any,
 ) -> MViT:
-    """Build MViT-B of the first version (36.6 M parameters).
+    """Build MViTv1-B (36.6 M parameters).
 
     Args:
-        spatial_size: height and width of the clips in pixels; weights fix them.
-        temporal_size: length of the clips in frames; weights fix it.
+        spatial_size: height and width of the clips in pixels. Must match `weights`, if given.
+        temporal_size: length of the clips in frames. Must match `weights`, if given.
         stochastic_depth_prob: probability with which the last block's branches are dropped in training.
         **kwargs: options of `MViT`: `num_classes`, `dropout`, `attention_dropout`, `norm_layer`, `patch_embed_kernel`,
             `patch_embed_stride` and `patch_embed_padding`.
@@ -487,11 +506,11 @@ def mvit_v2_s(
     stochastic_depth_prob: float = 0.2,
     **kwargs: Any,
 ) -> MViT:
-    """Build MViT-S of the second version (34.5 M parameters).
+    """Build MViTv2-S (34.5 M parameters).
 
     Args:
-        spatial_size: height and width of the clips in pixels; weights fix them.
-        temporal_size: length of the clips in frames; weights fix it.
+        spatial_size: height and width of the clips in pixels. Must match `weights`, if given.
+        temporal_size: length of the clips in frames. Must match `weights`, if given.
         stochastic_depth_prob: probability with which the last block's branches are dropped in training.
         **kwargs: options of `MViT`: `num_classes`, `dropout`, `attention_dropout`, `norm_layer`, `patch_embed_kernel`,
             `patch_embed_stride` and `patch_embed_padding`.

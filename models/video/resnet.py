@@ -4,8 +4,8 @@ Source: Tran et al., "A Closer Look at Spatiotemporal Convolutions for Action Re
 arXiv:1711.11248: R3D has full 3-D convolutions, MC3 has them in its first stage and 2-D ones after it, and R(2+1)D
 filters space and time one after the other.
 
-In shapes, N is the number of clips, and T, H and W are the frames, height and width of a clip or a map, with a prime
-for those of an output.
+In shapes, N is the number of clips, and T, H and W are the frames, height and width of a clip or feature map. T', H'
+and W' are the sizes of an output.
 """
 
 from __future__ import annotations
@@ -31,24 +31,27 @@ __all__ = [
 ]
 
 Stride = tuple[int, int, int]
-"""In time, height and width."""
+"""A stride as (time, height, width)."""
 
 ConvMaker = Callable[[int, int, int, Stride], nn.Module]
-"""Makes a block's convolution from its input, middle and output channels and its stride."""
+"""A convolution factory, called as `(in_channels, mid_channels, out_channels, stride)`.
+
+Only `conv2plus1d` uses `mid_channels`, for the channels between its spatial and temporal convolutions.
+"""
 
 
 def conv3d_simple(in_channels: int, _mid_channels: int, out_channels: int, stride: Stride) -> nn.Conv3d:
-    """3x3x3 convolution."""
+    """Return a 3x3x3 convolution over time, height and width."""
     return nn.Conv3d(in_channels, out_channels, kernel_size=3, stride=stride, padding=1, bias=False)
 
 
 def conv3d_no_temporal(in_channels: int, _mid_channels: int, out_channels: int, stride: Stride) -> nn.Conv3d:
-    """1x3x3 convolution."""
+    """Return a 1x3x3 convolution, which filters each frame separately."""
     return nn.Conv3d(in_channels, out_channels, (1, 3, 3), stride=stride, padding=(0, 1, 1), bias=False)
 
 
 def conv2plus1d(in_channels: int, mid_channels: int, out_channels: int, stride: Stride) -> nn.Sequential:
-    """1x3x3 convolution to the middle channels and 3x1x1 convolution to the output's."""
+    """A 1x3x3 spatial convolution to `mid_channels`, then a 3x1x1 temporal convolution to `out_channels`."""
     time, height, width = stride
     return nn.Sequential(
         nn.Conv3d(in_channels, mid_channels, (1, 3, 3), stride=(1, height, width), padding=(0, 1, 1), bias=False),
@@ -85,9 +88,9 @@ class BasicBlock(nn.Module):
     Args:
         in_channels: channels of the input.
         out_channels: channels of the output.
-        conv_maker: makes both convolutions.
+        conv_maker: factory for both convolutions.
         stride: stride of the first convolution.
-        downsample: brings the input to the output's shape; None where it has it already.
+        downsample: projects the shortcut to the output's shape; None if the shapes already match.
     """
 
     def __init__(
@@ -100,7 +103,8 @@ class BasicBlock(nn.Module):
         downsample: nn.Module | None = None,
     ) -> None:
         super().__init__()
-        # As many as give a convolution in two parts the parameters of a full one (section 3.5 of the paper).
+        # A (2+1)D convolution is a 1x3x3 convolution to `mid` channels, then a 3x1x1 one. Choose `mid` so that the pair
+        # has as many parameters as one 3x3x3 convolution (section 3.5 of the paper).
         mid = in_channels * out_channels * 27 // (in_channels * 9 + out_channels * 3)
         self.conv1 = nn.Sequential(
             conv_maker(in_channels, mid, out_channels, stride), nn.BatchNorm3d(out_channels), nn.ReLU(inplace=True)
@@ -109,12 +113,13 @@ class BasicBlock(nn.Module):
         self.downsample = downsample
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, T, H, W) -> (N, out_channels, T', H', W'), not negative."""
+        """Apply both convolutions to (N, in_channels, T, H, W), add the shortcut, and apply a ReLU."""
         shortcut = x if self.downsample is None else self.downsample(x)
         return F.relu(self.conv2(self.conv1(x)) + shortcut)
 
 
-fx.wrap("_check_clips")  # a branch that torch.fx would not trace
+# Make torch.fx record `_check_clips` as one call, because it cannot trace an `if` on the input's shape.
+fx.wrap("_check_clips")
 
 
 def _check_clips(x: Tensor) -> None:
@@ -123,14 +128,14 @@ def _check_clips(x: Tensor) -> None:
 
 
 class VideoResNet(nn.Module):
-    """18-layer-style residual network over clips.
+    """A video ResNet of basic blocks, in the style of ResNet-18.
 
     Args:
         stem: (N, 3, T, H, W) -> (N, 64, T, H/2, W/2).
-        conv_makers: makers of the convolutions of the four stages.
+        conv_makers: the convolution factory for each of the four stages.
         layers: blocks in each stage.
         stride: stride of the second, third and fourth stage.
-        num_classes: size of the output.
+        num_classes: number of classes.
     """
 
     def __init__(
@@ -162,7 +167,7 @@ class VideoResNet(nn.Module):
         """Classify clips.
 
         Args:
-            x: (N, 3, T, H, W) float, normalised; the published weights are made for T = 16 and H = W = 112.
+            x: (N, 3, T, H, W) float, normalized; the published weights are made for T = 16 and H = W = 112.
 
         Returns:
             Logits (N, num_classes).
@@ -202,7 +207,7 @@ def r3d_18(**kwargs: Any) -> VideoResNet:
     """Build R3D-18 (33.4 M parameters): 3x3x3 convolutions throughout.
 
     Args:
-        **kwargs: `num_classes`, the option of `VideoResNet`.
+        **kwargs: `num_classes`, passed to `VideoResNet`.
     """
     return _video_resnet(stem=basic_stem, conv_makers=[conv3d_simple] * 4, **kwargs)
 
@@ -212,7 +217,7 @@ def mc3_18(**kwargs: Any) -> VideoResNet:
     """Build MC3-18 (11.7 M parameters): 3x3x3 convolutions in the first stage, 1x3x3 ones in the others.
 
     Args:
-        **kwargs: `num_classes`, the option of `VideoResNet`.
+        **kwargs: `num_classes`, passed to `VideoResNet`.
     """
     return _video_resnet(
         stem=basic_stem,
@@ -224,9 +229,9 @@ def mc3_18(**kwargs: Any) -> VideoResNet:
 
 @register_model(weights=R2Plus1D_18_Weights)
 def r2plus1d_18(**kwargs: Any) -> VideoResNet:
-    """Build R(2+1)D-18 (31.5 M parameters): each convolution is one over space and one over time.
+    """Build R(2+1)D-18 (31.5 M parameters): each convolution is factorized into a spatial and a temporal one.
 
     Args:
-        **kwargs: `num_classes`, the option of `VideoResNet`.
+        **kwargs: `num_classes`, passed to `VideoResNet`.
     """
     return _video_resnet(stem=r2plus1d_stem, conv_makers=[conv2plus1d] * 4, **kwargs)

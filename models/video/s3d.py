@@ -3,8 +3,8 @@
 Source: Xie et al., "Rethinking Spatiotemporal Feature Learning: Speed-Accuracy Trade-offs in Video Classification",
 ECCV 2018, arXiv:1712.04851. The widths of its branches are those of GoogLeNet.
 
-In shapes, N is the number of clips, and T, H and W are the frames, height and width of a clip or a map, with a prime
-for those of an output.
+In shapes, N is the number of clips, and T, H and W are the frames, height and width of a clip or feature map. T', H'
+and W' are the sizes of an output.
 """
 
 from __future__ import annotations
@@ -23,21 +23,24 @@ from zoofleet.models._weight_sets import S3D_Weights
 __all__ = ["S3D", "S3D_Weights", "s3d"]
 
 MIN_FRAMES, MIN_SIDE = 13, 209
-"""The smallest clip whose last map fills the pooling's window of 2 frames and 7 x 7."""
+"""The minimum number of frames, and the minimum height and width in pixels, of an input clip.
+
+For a smaller clip, the last feature map would be smaller than the 2 x 7 x 7 average pooling window.
+"""
 
 _BatchNorm = functools.partial(nn.BatchNorm3d, eps=0.001, momentum=0.001)
 
 
 class TemporalSeparableConv(nn.Sequential):
-    """A convolution over space and one over time, each with normalisation and ReLU.
+    """A convolution over space and one over time, each with normalization and ReLU.
 
     Args:
         in_channels: channels of the input.
         out_channels: channels of the output.
-        kernel_size: in time, height and width.
-        stride: in time, height and width.
-        padding: in time, height and width.
-        norm_layer: makes a normalisation layer from its number of channels.
+        kernel_size: kernel size along time, height and width.
+        stride: stride along time, height and width.
+        padding: padding along time, height and width.
+        norm_layer: normalization layer factory, called with the number of channels.
     """
 
     def __init__(
@@ -64,7 +67,7 @@ class TemporalSeparableConv(nn.Sequential):
 
 
 class SepInceptionBlock3D(nn.Module):
-    """Four branches side by side: 1x1x1, two of 1x1x1 and separated 3x3x3, and pooling with 1x1x1.
+    """Four parallel branches: 1x1x1, twice 1x1x1 followed by separable 3x3x3, and max pooling followed by 1x1x1.
 
     Args:
         in_channels: channels of the input.
@@ -74,7 +77,7 @@ class SepInceptionBlock3D(nn.Module):
         b2_mid: channels between the third branch's convolutions.
         b2_out: channels of the third branch.
         b3_out: channels of the fourth branch.
-        norm_layer: makes a normalisation layer from its number of channels.
+        norm_layer: normalization layer factory, called with the number of channels.
     """
 
     def __init__(
@@ -104,7 +107,8 @@ class SepInceptionBlock3D(nn.Module):
         return torch.cat([self.branch0(x), self.branch1(x), self.branch2(x), self.branch3(x)], dim=1)
 
 
-fx.wrap("_check_clips")  # a branch that torch.fx would not trace
+# Make torch.fx record `_check_clips` as one call, because it cannot trace an `if` on the input's shape.
+fx.wrap("_check_clips")
 
 
 def _check_clips(x: Tensor) -> None:
@@ -116,13 +120,13 @@ def _check_clips(x: Tensor) -> None:
 
 
 class S3D(nn.Module):
-    """A separated Inception network over clips, whose logits are means over time and space.
+    """An Inception network with separable 3-D convolutions. Its logits are averaged over time and space.
 
     Args:
-        num_classes: length of the output.
-        dropout: probability before the classifier.
-        norm_layer: makes a normalisation layer from its number of channels; None for batch norm with the epsilon and
-            momentum that the published weights were trained with.
+        num_classes: number of classes.
+        dropout: dropout probability before the classifier.
+        norm_layer: normalization layer factory, called with the number of channels; None for batch norm with the
+            epsilon and momentum that the published weights were trained with.
     """
 
     def __init__(self, num_classes: int = 400, dropout: float = 0.2, norm_layer: Layer | None = None) -> None:
@@ -153,16 +157,17 @@ class S3D(nn.Module):
         """Classify clips.
 
         Args:
-            x: (N, 3, T, H, W) float with T >= 13 and H, W >= 209, normalised as the weights' transforms do.
+            x: (N, 3, T, H, W) float with T >= 13 and H, W >= 209, normalized with the weights' transforms.
 
         Returns:
             Logits (N, num_classes).
 
         Raises:
-            InvalidArgumentError: the input is of another shape or smaller.
+            InvalidArgumentError: the input has the wrong shape or is too small.
         """
         _check_clips(x)
-        maps = self.classifier(self.avgpool(self.features(x)))  # (N, num_classes, T', H', W')
+        # Logits for each position: (N, num_classes, time, height, width).
+        maps = self.classifier(self.avgpool(self.features(x)))
         logits: Tensor = maps.mean((2, 3, 4))
         return logits
 

@@ -1,12 +1,12 @@
-"""Swin Transformer, both versions, over images.
+"""Swin Transformer V1 and V2 for images.
 
 Sources: Liu et al., "Swin Transformer: Hierarchical Vision Transformer using Shifted Windows", ICCV 2021,
 arXiv:2103.14030; Liu et al., "Swin Transformer V2: Scaling Up Capacity and Resolution", CVPR 2022, arXiv:2111.09883.
 
-Windows are written for any number of axes, so that Video Swin builds on them; feature maps have their channels last.
+The window functions support any number of axes, so that Video Swin can reuse them. Feature maps are channels-last.
 
-In shapes, N is the number of images, C the number of channels, H and W are the height and width of an image or a map,
-with a prime for those of the last map, and L is the number of tokens in a window.
+In shapes, N is the number of images, C the number of channels, H and W are the height and width of an image or feature
+map, H' and W' are the size of the last feature map, and L is the number of tokens in a window.
 """
 
 from __future__ import annotations
@@ -54,66 +54,86 @@ __all__ = [
 ]
 
 _MASKED = -100.0
-"""Added to the attention between tokens that only the cyclic shift made neighbours. The value is that of the authors'
-code (models/swin_transformer.py in github.com/microsoft/Swin-Transformer), with which the weights were trained."""
+"""The value added to an attention logit to mask it out, in place of -inf.
+
+It masks pairs of tokens from opposite edges of the feature map, which share a window only because the map was shifted
+cyclically. The weights were trained with this value, from the authors' code (models/swin_transformer.py in
+github.com/microsoft/Swin-Transformer).
+"""
 
 
 def relative_position_index(window_size: Sequence[int]) -> Tensor:
-    """For each pair of a window's tokens, the row of their offset in a table of all (2 * w - 1) * ... offsets.
+    """Return the index into the relative position bias table for each pair of tokens in a window.
+
+    The table has one row per possible offset, with 2 * w - 1 offsets along an axis of window size w.
 
     Returns:
-        int64 (L, L), with L the product of `window_size`; row and column are query and key.
+        int64 (L, L), where L is the product of `window_size`. Rows are queries, and columns are keys.
     """
-    coords = torch.cartesian_prod(*(torch.arange(w) for w in window_size)).reshape(-1, len(window_size))  # (L, axes)
-    offsets = coords[:, None] - coords + torch.tensor(window_size) - 1  # (L, L, axes), from 0
+    # The position of each token in the window: (tokens, axes).
+    coords = torch.cartesian_prod(*(torch.arange(w) for w in window_size)).reshape(-1, len(window_size))
+    # The offset between each pair of tokens, shifted to start at 0 instead of 1 - window size: (tokens, tokens, axes).
+    offsets = coords[:, None] - coords + torch.tensor(window_size) - 1
     strides = [math.prod(2 * w - 1 for w in window_size[axis + 1 :]) for axis in range(len(window_size))]
     return (offsets * torch.tensor(strides)).sum(-1)
 
 
 def split_windows(x: Tensor, window_size: Sequence[int]) -> Tensor:
-    """(N, *size, C) to (N * windows, L, C), where the window's sides divide `size`."""
+    """Partition a feature map (N, *size, C) into windows (N * windows, tokens per window, C).
+
+    `size` stands for the spatial axes, such as height and width. `window_size` must divide it on every axis.
+    """
     shape = [n for s, w in zip(x.shape[1:-1], window_size, strict=True) for n in (s // w, w)]
-    x = x.reshape(x.shape[0], *shape, x.shape[-1])  # (N, windows on axis 1, w1, windows on axis 2, w2, ..., C)
+    # Split each spatial axis in two. For images: (N, window rows, window height, window columns, window width, C).
+    x = x.reshape(x.shape[0], *shape, x.shape[-1])
     outer, inner = range(1, x.ndim - 1, 2), range(2, x.ndim - 1, 2)
     x = x.permute(0, *outer, *inner, x.ndim - 1)  # (N, windows on each axis, *window_size, C)
-    return x.reshape(-1, math.prod(window_size), x.shape[-1])  # (N * windows, L, C)
+    return x.reshape(-1, math.prod(window_size), x.shape[-1])  # (N * windows, tokens per window, C)
 
 
 def join_windows(x: Tensor, window_size: Sequence[int], size: Sequence[int]) -> Tensor:
-    """The inverse of `split_windows`: (N * windows, L, C) to (N, *size, C)."""
+    """Reassemble windows (N * windows, tokens per window, C) into a feature map (N, *size, C)."""
     axes = len(size)
     x = x.reshape(-1, *(s // w for s, w in zip(size, window_size, strict=True)), *window_size, x.shape[-1])
     pairs = [axis for i in range(1, axes + 1) for axis in (i, axes + i)]
-    x = x.permute(0, *pairs, 2 * axes + 1)  # (N, windows on axis 1, w1, windows on axis 2, w2, ..., C)
+    # Put each axis's window index next to the position within the window. For images: (N, window rows, window height,
+    # window columns, window width, C).
+    x = x.permute(0, *pairs, 2 * axes + 1)
     return x.reshape(x.shape[0], *size, x.shape[-1])  # (N, *size, C)
 
 
 def _shift_mask(size: Sequence[int], window_size: Sequence[int], shift: Sequence[int], like: Tensor) -> Tensor:
-    """What to add to the attention in each window of a map that was rolled by `shift`: (windows, L, L), like `like`."""
+    """Return the additive attention mask (windows, tokens, tokens) for a feature map that was rolled by `shift`.
+
+    Rolling wraps tokens around, so some windows contain tokens from opposite edges of the map. The mask is a large
+    negative number for such pairs and 0 for all others, with the dtype and device of `like`.
+    """
     regions = torch.zeros(1, *size, 1, dtype=torch.int64, device=like.device)
     for axis, (s, w, by) in enumerate(zip(size, window_size, shift, strict=True)):
         if by:
             at = torch.arange(s, device=like.device)
-            region = (at >= s - w).long() + (at >= s - by)  # the last windows hold both ends of the map
+            # Label the positions on this axis: 0 before the last window, 1 in the last window, and 2 for those in it
+            # that wrapped around from the opposite edge. The next line combines the labels of all axes.
+            region = (at >= s - w).long() + (at >= s - by)
             regions = regions * 3 + region.reshape(-1, *(1,) * (len(size) - axis))
-    regions = split_windows(regions, window_size)  # (windows, L, 1)
+    regions = split_windows(regions, window_size)  # Each token's region label: (windows, tokens per window, 1).
     return torch.where(regions == regions.mT, 0.0, _MASKED).to(like.dtype)
 
 
 class ShiftedWindowAttention(nn.Module):
-    """Self-attention within windows of a map, whose borders may be shifted: (N, *size, dim) to the same shape.
+    """Window-based multi-head self-attention with optional shifting. Input and output are (N, *size, dim).
 
-    Maps are padded to whole windows. On an axis that one window covers there is no shift.
+    The feature map is padded to a multiple of the window size. An axis that fits in one window is not shifted.
 
     Args:
-        dim: channels.
-        window_size: sides of a window.
-        shift_size: by how much the windows are shifted on each axis; 0 for not.
-        num_heads: divides `dim`.
+        dim: number of input and output channels.
+        window_size: window size along each axis.
+        shift_size: window shift along each axis; 0 for no shift.
+        num_heads: number of attention heads. Must divide `dim`.
         qkv_bias: whether queries, keys and values have a bias.
-        proj_bias: whether the output projection has one.
-        attention_dropout: probability on the attention's weights.
-        dropout: probability on the output.
+        proj_bias: whether the output projection has a bias.
+        attention_dropout: dropout probability of the attention weights.
+        dropout: dropout probability on the output.
     """
 
     relative_position_bias_table: Tensor
@@ -147,26 +167,29 @@ class ShiftedWindowAttention(nn.Module):
         self.register_buffer("relative_position_index", relative_position_index(self.window_size).flatten())
 
     def _position_bias(self, tokens: int) -> Tensor:
-        """What the first `tokens` of a window add to each other's attention: (num_heads, tokens, tokens)."""
+        """Return the relative position bias (num_heads, tokens, tokens) for the first `tokens` tokens of a window."""
         length = math.prod(self.window_size)
         index = self.relative_position_index.view(length, length)[:tokens, :tokens]  # (tokens, tokens)
         return self.relative_position_bias_table[index].permute(2, 0, 1)
 
     def _queries_keys_values(self, x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """(windows, L, dim) to three of (windows, num_heads, L, dim / num_heads); attention is their scaled product."""
+        """Project windows of tokens (windows, tokens, dim) to queries, keys and values.
+
+        Each is (windows, num_heads, tokens, head_dim). The queries are already multiplied by 1 / sqrt(head_dim).
+        """
         q, k, v = self._split_heads(self.qkv(x))
         return q * q.shape[-1] ** -0.5, k, v
 
     def _split_heads(self, qkv: Tensor) -> Tensor:
-        """(windows, L, 3 * dim) to (3, windows, num_heads, L, dim / num_heads)."""
+        """Split (windows, tokens, 3 * dim) into queries, keys and values: (3, windows, num_heads, tokens, head_dim)."""
         return qkv.reshape(*qkv.shape[:2], 3, self.num_heads, -1).permute(2, 0, 3, 1, 4)
 
     def _window(self, size: Sequence[int]) -> tuple[int, ...]:
-        """The sides of the windows of a map."""
+        """Return the window size for a feature map of `size`. Video Swin overrides this to fit small maps."""
         return self.window_size
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, *size, dim) to the same shape."""
+        """Apply window attention to a channels-last feature map, such as (N, H, W, dim), keeping its shape."""
         size = x.shape[1:-1]
         window = self._window(size)
         padded = [math.ceil(s / w) * w for s, w in zip(size, window, strict=True)]
@@ -175,16 +198,20 @@ class ShiftedWindowAttention(nn.Module):
         x = F.pad(x, [0, 0, *(n for s, p in zip(size[::-1], padded[::-1], strict=True) for n in (0, p - s))])
         if any(shift):
             x = x.roll([-by for by in shift], axes)
-        x = split_windows(x, window)  # (N * windows, L, dim)
+        x = split_windows(x, window)  # (N * windows, tokens per window, dim)
 
         q, k, v = self._queries_keys_values(x)
-        bias = self._position_bias(x.shape[1]).to(q.dtype)  # (num_heads, L, L)
+        bias = self._position_bias(x.shape[1]).to(q.dtype)  # (num_heads, tokens, tokens)
         if any(shift):
-            masks = bias + _shift_mask(padded, window, shift, like=bias)[:, None]  # (windows, num_heads, L, L)
-            bias = masks.repeat(x.shape[0] // masks.shape[0], 1, 1, 1)  # (N * windows, num_heads, L, L)
+            # Add the mask that blocks attention between tokens from opposite edges of the rolled map: (windows,
+            # num_heads, tokens, tokens).
+            masks = bias + _shift_mask(padded, window, shift, like=bias)[:, None]
+            # Repeat the masks for each image: (N * windows, num_heads, tokens, tokens).
+            bias = masks.repeat(x.shape[0] // masks.shape[0], 1, 1, 1)
         dropout = self.attention_dropout if self.training else 0.0
-        y = F.scaled_dot_product_attention(q, k, v, bias, dropout, scale=1.0)  # (N * windows, num_heads, L, C)
-        y = self.proj(y.transpose(1, 2).flatten(2))  # (N * windows, L, dim)
+        # Use scale=1 because the queries are already scaled. The result is (N * windows, num_heads, tokens, head_dim).
+        y = F.scaled_dot_product_attention(q, k, v, bias, dropout, scale=1.0)
+        y = self.proj(y.transpose(1, 2).flatten(2))  # (N * windows, tokens per window, dim)
 
         y = join_windows(F.dropout(y, self.dropout, self.training), window, padded)  # (N, *padded, dim)
         if any(shift):
@@ -193,15 +220,17 @@ class ShiftedWindowAttention(nn.Module):
 
 
 class ShiftedWindowAttentionV2(ShiftedWindowAttention):
-    """The second version's: cosine attention, keys without bias, and a small network that gives an offset's bias."""
+    """Swin V2 window attention: cosine similarity, no key bias, and an MLP that computes the position bias."""
 
     relative_coords_table: Tensor
 
     def _define_positions(self) -> None:
-        # Offsets on a logarithmic scale (the second paper's section 3.3), from -8 to 8 before it and from about -1 to 1
-        # after it (3 is the binary logarithm of 8): those ends, and 16 below, are from the authors' code.
+        # Build the input of the position bias MLP: every relative offset within a window, on a log scale (Swin V2
+        # paper, section 3.3). Each offset is scaled to x in [-8, 8], then mapped to sign(x) * log2(|x| + 1) / log2(8),
+        # which is about [-1, 1]. These ranges are from the authors' code.
         axes = [torch.arange(1.0 - w, w) / (w - 1) * 8 for w in self.window_size]
-        offsets = torch.stack(torch.meshgrid(*axes, indexing="ij"), dim=-1)[None]  # (1, 2 * w1 - 1, 2 * w2 - 1, 2)
+        # Every (row, column) offset between two tokens: (1, 2 * window height - 1, 2 * window width - 1, 2).
+        offsets = torch.stack(torch.meshgrid(*axes, indexing="ij"), dim=-1)[None]
         table = offsets.sign() * torch.log2(offsets.abs() + 1.0) / 3.0
         self.register_buffer("relative_coords_table", table)
         self.register_buffer("relative_position_index", relative_position_index(self.window_size).flatten())
@@ -211,32 +240,36 @@ class ShiftedWindowAttentionV2(ShiftedWindowAttention):
         )
 
     def _position_bias(self, tokens: int) -> Tensor:
-        table = 16 * torch.sigmoid(self.cpb_mlp(self.relative_coords_table).flatten(0, -2))  # (offsets, num_heads)
+        # The bias for each relative offset and head, bounded to (0, 16) as in the authors' code: (offsets, num_heads).
+        table = 16 * torch.sigmoid(self.cpb_mlp(self.relative_coords_table).flatten(0, -2))
         return table[self.relative_position_index.view(tokens, tokens)].permute(2, 0, 1)
 
     def _queries_keys_values(self, x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         bias: Tensor | None = self.qkv.bias
         if bias is not None:
             query, key, value = bias.chunk(3)
-            bias = torch.cat([query, torch.zeros_like(key), value])  # (3 * dim)
+            # Swin V2 has a bias for queries and values only, so replace the keys' part of the fused bias with zeros.
+            bias = torch.cat([query, torch.zeros_like(key), value])
         q, k, v = self._split_heads(F.linear(x, self.qkv.weight, bias))
-        scale = self.logit_scale.clamp(max=math.log(100)).exp()  # the paper's section 3.2: temperatures above 0.01
+        # The learned factor on the cosine similarities is 1 / temperature. Cap it at 100, because the Swin V2 paper
+        # (section 3.2) keeps the temperature above 0.01.
+        scale = self.logit_scale.clamp(max=math.log(100)).exp()
         return F.normalize(q, dim=-1) * scale, F.normalize(k, dim=-1), v
 
 
 class SwinTransformerBlock(nn.Module):
-    """Window attention and an MLP, each normalised before and with a shortcut: (N, *size, dim) to the same shape.
+    """Pre-norm transformer block with window attention and an MLP. Input and output are (N, *size, dim).
 
     Args:
-        dim: channels.
-        num_heads: divides `dim`.
-        window_size: sides of a window.
+        dim: number of input and output channels.
+        num_heads: number of attention heads. Must divide `dim`.
+        window_size: window size along each axis.
         shift_size: by how much the windows are shifted on each axis.
-        mlp_ratio: channels between the MLP's layers as a multiple of `dim`.
-        dropout: probability after the attention and after each layer of the MLP.
-        attention_dropout: probability on the attention's weights.
-        stochastic_depth_prob: probability with which either branch is dropped.
-        norm_layer: makes a normalisation layer from its number of channels.
+        mlp_ratio: hidden channels of the MLP as a multiple of `dim`.
+        dropout: dropout probability after the attention and after each layer of the MLP.
+        attention_dropout: dropout probability of the attention weights.
+        stochastic_depth_prob: probability of dropping each residual branch in training.
+        norm_layer: normalization layer factory, called with the number of channels.
     """
 
     _attention: ClassVar[type[ShiftedWindowAttention]] = ShiftedWindowAttention
@@ -264,28 +297,31 @@ class SwinTransformerBlock(nn.Module):
         self.mlp.init_xavier()
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, *size, dim) to the same shape."""
+        """Apply attention and the MLP to a channels-last feature map, such as (N, H, W, dim), keeping its shape."""
         x = x + self.stochastic_depth(self.attn(self.norm1(x)))
         out: Tensor = x + self.stochastic_depth(self.mlp(self.norm2(x)))
         return out
 
 
 class SwinTransformerBlockV2(SwinTransformerBlock):
-    """The second version's: cosine attention, and each branch is normalised after rather than before."""
+    """Swin V2 block: uses cosine attention, and normalizes each branch's output instead of its input."""
 
     _attention = ShiftedWindowAttentionV2
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, *size, dim) to the same shape."""
+        """Apply attention and the MLP to a channels-last feature map, such as (N, H, W, dim), keeping its shape."""
         x = x + self.stochastic_depth(self.norm1(self.attn(x)))
         out: Tensor = x + self.stochastic_depth(self.norm2(self.mlp(x)))
         return out
 
 
 def _join_neighbours(x: Tensor) -> Tensor:
-    """(..., H, W, C) to (..., ceil(H / 2), ceil(W / 2), 4 * C); odd sides are padded with zeros."""
+    """Concatenate the channels of each 2x2 block of tokens, after zero-padding an odd height or width.
+
+    This maps (..., H, W, C) to (..., ceil(H / 2), ceil(W / 2), 4 * C).
+    """
     x = F.pad(x, (0, 0, 0, x.shape[-2] % 2, 0, x.shape[-3] % 2))
-    # Of four neighbours the upper left, lower left, upper right and lower right, in this order.
+    # Concatenate each 2x2 neighborhood in the order top left, bottom left, top right, bottom right.
     return torch.cat([x[..., row::2, column::2, :] for column in (0, 1) for row in (0, 1)], dim=-1)
 
 
@@ -294,7 +330,7 @@ class PatchMerging(nn.Module):
 
     Args:
         dim: channels of the input.
-        norm_layer: makes a normalisation layer from its number of channels, `4 * dim`, before the reduction.
+        norm_layer: normalization layer factory, called with `4 * dim` and applied before the reduction.
     """
 
     def __init__(self, dim: int, norm_layer: Layer = nn.LayerNorm) -> None:
@@ -303,17 +339,17 @@ class PatchMerging(nn.Module):
         self.norm = norm_layer(4 * dim)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(..., H, W, dim) to (..., ceil(H / 2), ceil(W / 2), 2 * dim)."""
+        """Map (..., H, W, dim) to (..., ceil(H / 2), ceil(W / 2), 2 * dim)."""
         out: Tensor = self.reduction(self.norm(_join_neighbours(x)))
         return out
 
 
 class PatchMergingV2(nn.Module):
-    """The second version's, which normalises after the reduction.
+    """Swin V2 patch merging, which normalizes after the linear reduction instead of before it.
 
     Args:
         dim: channels of the input.
-        norm_layer: makes a normalisation layer from its number of channels, `2 * dim`.
+        norm_layer: normalization layer factory, called with `2 * dim`.
     """
 
     def __init__(self, dim: int, norm_layer: Layer = nn.LayerNorm) -> None:
@@ -322,7 +358,7 @@ class PatchMergingV2(nn.Module):
         self.norm = norm_layer(2 * dim)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(..., H, W, dim) to (..., ceil(H / 2), ceil(W / 2), 2 * dim)."""
+        """Map (..., H, W, dim) to (..., ceil(H / 2), ceil(W / 2), 2 * dim)."""
         out: Tensor = self.norm(self.reduction(_join_neighbours(x)))
         return out
 
@@ -339,23 +375,24 @@ def swin_stages(
     downsample_layer: Callable[[int, Layer], nn.Module],
     **options: Any,
 ) -> list[nn.Module]:
-    """Stages of blocks with a downsampling layer between each two.
+    """Build the Swin stages, with a downsampling layer between consecutive stages.
 
-    In each stage every second block has shifted windows; stochastic depth grows evenly from 0 at the first block.
+    Every second block of a stage uses shifted windows. The stochastic depth probability increases linearly from 0 at
+    the first block.
 
     Args:
         embed_dim: channels of the first stage; they double from stage to stage.
         depths: number of blocks in each stage.
         num_heads: number of attention heads in each stage.
-        window_size: sides of a window.
-        stochastic_depth_prob: that of the last block.
-        norm_layer: makes a normalisation layer from its number of channels.
-        block: makes a block; takes the arguments of `SwinTransformerBlock`.
-        downsample_layer: makes the layer between two stages from the number of channels and `norm_layer`.
+        window_size: window size along each axis.
+        stochastic_depth_prob: stochastic depth probability of the last block.
+        norm_layer: normalization layer factory, called with the number of channels.
+        block: block factory, called with the arguments of `SwinTransformerBlock`.
+        downsample_layer: factory of the layer between two stages, called with the number of channels and `norm_layer`.
         **options: passed to each block.
 
     Raises:
-        InvalidArgumentError: there are not as many depths as heads.
+        InvalidArgumentError: `depths` and `num_heads` are empty or have different lengths.
     """
     if len(depths) != len(num_heads) or not depths:
         raise InvalidArgumentError(
@@ -385,7 +422,7 @@ def swin_stages(
 
 
 def init_linear(model: nn.Module) -> None:
-    """Start all linear layers with small weights and no bias."""
+    """Initialize all linear layers with truncated normal weights (std 0.02) and zero biases."""
     for module in model.modules():
         if isinstance(module, nn.Linear):
             nn.init.trunc_normal_(module.weight, std=0.02)
@@ -394,7 +431,7 @@ def init_linear(model: nn.Module) -> None:
 
 
 class SwinTransformer(nn.Module):
-    """Patches, stages of window attention, and a linear classifier over the mean.
+    """Swin Transformer: patch embedding, stages of window attention, average pooling and a linear classifier.
 
     Args:
         patch_size: height and width of a patch in pixels.
@@ -402,17 +439,18 @@ class SwinTransformer(nn.Module):
         depths: number of blocks in each stage.
         num_heads: number of attention heads in each stage.
         window_size: height and width of a window in patches.
-        mlp_ratio: channels between the MLPs' layers as a multiple of a stage's.
-        dropout: probability after the attention and after each layer of the MLPs.
-        attention_dropout: probability on the attention's weights.
-        stochastic_depth_prob: that of the last block; it grows evenly from 0 at the first.
-        num_classes: length of the output.
-        norm_layer: makes a normalisation layer from its number of channels; None for layer norm.
-        block: makes a block; takes the arguments of `SwinTransformerBlock`, which is what None means.
-        downsample_layer: makes the layer between two stages from the number of channels and `norm_layer`.
+        mlp_ratio: hidden channels of the MLPs as a multiple of their stage's channels.
+        dropout: dropout probability after the attention and after each layer of the MLPs.
+        attention_dropout: dropout probability of the attention weights.
+        stochastic_depth_prob: stochastic depth probability of the last block. It increases linearly from 0 at the
+            first.
+        num_classes: number of output classes.
+        norm_layer: normalization layer factory, called with the number of channels; None for layer norm.
+        block: block factory, called with the arguments of `SwinTransformerBlock`; None for `SwinTransformerBlock`.
+        downsample_layer: factory of the layer between two stages, called with the number of channels and `norm_layer`.
 
     Raises:
-        InvalidArgumentError: not as many depths as heads.
+        InvalidArgumentError: `depths` and `num_heads` are empty or have different lengths.
     """
 
     def __init__(
@@ -455,20 +493,32 @@ class SwinTransformer(nn.Module):
         )
         channels = embed_dim << (len(depths) - 1)
         self.norm = norm_layer(channels)
+        self._add_pooling()
         self.head = nn.Linear(channels, num_classes)
         init_linear(self)
 
+    def _add_pooling(self) -> None:
+        self.permute = Permute([0, 3, 1, 2])
+        self.avgpool = nn.AdaptiveAvgPool2d(1)
+        self.flatten = nn.Flatten(1)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        # A model that was pickled whole by Zoofleet before version 0.9 lacks the pooling submodules, so add them.
+        if not hasattr(self, "avgpool"):
+            self._add_pooling()
+
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of a batch of images.
+        """Compute the class logits for a batch of images.
 
         Args:
-            x: float (N, 3, H, W) of any size from one patch, normalised as the weights' transforms do.
+            x: float (N, 3, H, W) at least one patch in size, normalized with the weights' transforms.
 
         Returns:
             float (N, num_classes).
         """
-        x = self.norm(self.features(x))  # (N, H', W', C)
-        logits: Tensor = self.head(x.mean((1, 2)))
+        x = self.norm(self.features(x))  # The last feature map, channels-last: (N, height, width, C).
+        logits: Tensor = self.head(self.flatten(self.avgpool(self.permute(x))))
         return logits
 
 
@@ -496,7 +546,7 @@ def swin_t(
     """Build Swin-T (28.3 M parameters).
 
     Args:
-        stochastic_depth_prob: probability with which the last block's branches are dropped in training.
+        stochastic_depth_prob: probability of dropping the last block's branches in training.
         **kwargs: options of `SwinTransformer`: `num_classes`, `mlp_ratio`, `dropout`, `attention_dropout` and
             `norm_layer`.
     """
@@ -517,7 +567,7 @@ def swin_s(
     """Build Swin-S (49.6 M parameters).
 
     Args:
-        stochastic_depth_prob: probability with which the last block's branches are dropped in training.
+        stochastic_depth_prob: probability of dropping the last block's branches in training.
         **kwargs: options of `SwinTransformer`: `num_classes`, `mlp_ratio`, `dropout`, `attention_dropout` and
             `norm_layer`.
     """
@@ -538,7 +588,7 @@ def swin_b(
     """Build Swin-B (87.8 M parameters).
 
     Args:
-        stochastic_depth_prob: probability with which the last block's branches are dropped in training.
+        stochastic_depth_prob: probability of dropping the last block's branches in training.
         **kwargs: options of `SwinTransformer`: `num_classes`, `mlp_ratio`, `dropout`, `attention_dropout` and
             `norm_layer`.
     """
@@ -557,10 +607,10 @@ def swin_v2_t(
     stochastic_depth_prob: float = 0.2,
     **kwargs: Any,
 ) -> SwinTransformer:
-    """Build Swin-T of the second version (28.4 M parameters).
+    """Build Swin V2-T (28.4 M parameters).
 
     Args:
-        stochastic_depth_prob: probability with which the last block's branches are dropped in training.
+        stochastic_depth_prob: probability of dropping the last block's branches in training.
         **kwargs: options of `SwinTransformer`: `num_classes`, `mlp_ratio`, `dropout`, `attention_dropout` and
             `norm_layer`.
     """
@@ -578,10 +628,10 @@ def swin_v2_s(
     stochastic_depth_prob: float = 0.3,
     **kwargs: Any,
 ) -> SwinTransformer:
-    """Build Swin-S of the second version (49.7 M parameters).
+    """Build Swin V2-S (49.7 M parameters).
 
     Args:
-        stochastic_depth_prob: probability with which the last block's branches are dropped in training.
+        stochastic_depth_prob: probability of dropping the last block's branches in training.
         **kwargs: options of `SwinTransformer`: `num_classes`, `mlp_ratio`, `dropout`, `attention_dropout` and
             `norm_layer`.
     """
@@ -599,10 +649,10 @@ def swin_v2_b(
     stochastic_depth_prob: float = 0.5,
     **kwargs: Any,
 ) -> SwinTransformer:
-    """Build Swin-B of the second version (87.9 M parameters).
+    """Build Swin V2-B (87.9 M parameters).
 
     Args:
-        stochastic_depth_prob: probability with which the last block's branches are dropped in training.
+        stochastic_depth_prob: probability of dropping the last block's branches in training.
         **kwargs: options of `SwinTransformer`: `num_classes`, `mlp_ratio`, `dropout`, `attention_dropout` and
             `norm_layer`.
     """

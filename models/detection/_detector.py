@@ -1,6 +1,7 @@
-"""What all detectors share: images and targets go in, detections in each image's own coordinates come out.
+"""The base class of all detectors, which handles input validation, preprocessing and postprocessing.
 
-Letters in shapes: N objects of an image or images of a batch, C channels, H and W pixels, K keypoints of an object.
+Shape notation: N = objects of an image or images of a batch, C = channels, H and W = height and width in pixels,
+K = keypoints of an object.
 """
 
 from __future__ import annotations
@@ -26,12 +27,21 @@ class Detector(nn.Module):
     Args:
         backbone: a network that turns images (N, C, H, W) into a dict of feature maps, the finest first, or into one
             feature map.
-        transform: makes batches of images, and brings detections back to the images' own coordinates.
+        transform: batches the images, and maps detections back to the original image coordinates.
     """
 
     def __init__(self, backbone: nn.Module, transform: GeneralizedRCNNTransform) -> None:
         super().__init__()
+        self.transform = transform
         self.backbone = backbone
+
+    def _move_transform_last(self) -> None:
+        """Re-register `transform` as the last child module, to match torchvision's order in one-stage detectors.
+
+        This changes only the order in which `children()` and `repr` list the submodules.
+        """
+        transform = self.transform
+        del self.transform
         self.transform = transform
 
     def forward(
@@ -41,10 +51,10 @@ class Detector(nn.Module):
 
         Args:
             images: float tensors (C, H, W) in [0, 1], of any sizes, on the model's device.
-            targets: what is to be found in each image, for `losses`; ignored in evaluation mode.
+            targets: the ground truth of each image, for `losses`; ignored in evaluation mode.
 
         Raises:
-            InvalidArgumentError: images or targets are not what they must be.
+            InvalidArgumentError: the images or targets are invalid.
         """
         return self.losses(images, targets) if self.training else self.predict(images)
 
@@ -55,24 +65,27 @@ class Detector(nn.Module):
 
         Args:
             images: float tensors (C, H, W) in [0, 1], of any sizes, on the model's device.
-            paste_masks: whether masks cover the image; without, they cover their boxes, which takes far less memory.
-            limits: which of its detections each image needs; None for all. Masks and keypoints are computed for these
-                alone. Their last bits may then differ from those among all detections, since a library may add up
-                matrices of another size in another order; boxes, scores and labels do not.
+            paste_masks: whether to paste masks into full-size images. If False, each mask covers only its box, which
+                takes far less memory.
+            limits: filters for the detections of each image; None keeps all. Masks and keypoints are computed only for
+                the detections that pass. They may then differ by rounding from an unfiltered run, because the summation
+                order can depend on the matrix size. Boxes, scores and labels are unaffected.
 
         Returns:
             A dict for each image, with the N objects found in it by descending score:
 
-            - boxes: float (N, 4), x0, y0, x1, y1 in pixels of the image as it was given.
-            - labels: int64 (N,) in [0, num_classes); 0 is background, which only an untrained FCOS or RetinaNet finds.
+            - boxes: float (N, 4), x0, y0, x1, y1 in pixels of the input image.
+            - labels: int64 (N,) in [0, num_classes). 0 is background, which only an untrained FCOS or RetinaNet
+              returns.
             - scores: float (N,) in [0, 1].
-            - masks: float (N, 1, H, W), probabilities in [0, 1]; (N, 1, 28, 28) over the box without `paste_masks`. The
-              function `paste_masks(masks, boxes, (H, W))` of this package brings these into the image. Mask R-CNN only.
+            - masks: float (N, 1, H, W), probabilities in [0, 1]. With `paste_masks=False`, they are (N, 1, 28, 28) and
+              relative to the box; this package's `paste_masks(masks, boxes, (H, W))` pastes them later. Mask R-CNN
+              only.
             - keypoints: float (N, K, 3), x and y in pixels, and visibility, which is always 1. Keypoint R-CNN only.
             - keypoints_scores: float (N, K), logits. Keypoint R-CNN only.
 
         Raises:
-            InvalidArgumentError: the images are not what they must be, or there are not as many limits as images.
+            InvalidArgumentError: the images are invalid, or `limits` and `images` differ in length.
         """
         check_images(images, len(self.transform.image_mean))
         if limits is not None and len(limits) != len(images):
@@ -89,10 +102,10 @@ class Detector(nn.Module):
         paste_masks: bool = True,
         limits: Sequence[Limits] | None = None,
     ) -> list[Detection]:
-        """Return what `predict` does, for images that need not all be in memory at their full sizes.
+        """Run `predict` on a preprocessed batch, so that the full-size images need not all be in memory at once.
 
         Args:
-            batch: what `transform.batch` made of the images.
+            batch: the result of `transform.batch` for the images.
             originals: height and width in pixels of each image before it was resized.
             paste_masks: as for `predict`.
             limits: as for `predict`.
@@ -101,21 +114,23 @@ class Detector(nn.Module):
         return self.transform.postprocess(detections, batch.image_sizes, originals, paste_masks=paste_masks)
 
     def batch_key(self, height: int, width: int) -> tuple[int, ...]:
-        """Return what decides with which other images an image may share a batch without a change of its detections.
+        """Return a key for grouping images into batches without changing their detections.
 
-        Images of equal keys are padded to the same size, whichever of them are together.
+        Images with the same key are padded to the same size, in any combination.
 
         Args:
-            height: rows of the image in pixels.
-            width: columns of the image in pixels.
+            height: image height in pixels.
+            width: image width in pixels.
         """
         (resized, _), padded = self.transform.sizes(height, width)
-        # `MultiScaleRoIAlign` rounds its scales to powers of two by the greatest height before padding. That of a strip
-        # may be so far below the padded one that it is rounded to another power than a higher strip's.
+        # The padded size alone is not a sufficient key. `MultiScaleRoIAlign` infers each feature map's scale as
+        # (feature map height / largest unpadded image height in the batch), rounded to a power of two. A very flat
+        # image, such as one 10 pixels high and padded to 32, gets a different scale alone than next to a taller image.
+        # The key therefore also includes round(log2(padded height / unpadded height)).
         return *padded, round(math.log2(padded[0] / resized))
 
     def losses(self, images: Sequence[Tensor], targets: Sequence[Target] | None) -> dict[str, Tensor]:
-        """Compute the training losses, whose sum is to be minimised.
+        """Compute the training losses, whose sum is to be minimized.
 
         Args:
             images: float tensors (C, H, W) in [0, 1], of any sizes, on the model's device.
@@ -130,7 +145,7 @@ class Detector(nn.Module):
             Scalar losses by name.
 
         Raises:
-            InvalidArgumentError: images or targets are not what they must be.
+            InvalidArgumentError: the images or targets are invalid.
         """
         check_images(images, len(self.transform.image_mean))
         checked = check_targets(images, targets)
@@ -143,14 +158,18 @@ class Detector(nn.Module):
         return {"0": features} if isinstance(features, Tensor) else features
 
     def _check_targets(self, targets: Sequence[Target]) -> None:
-        """Check that targets have what a family learns from besides boxes and labels; most learn from nothing else."""
+        """Validate model-specific targets, such as masks or keypoints. By default, there are none."""
 
     @abstractmethod
     def _detect(
         self, batch: ImageList, features: dict[str, Tensor], limits: Sequence[Limits] | None = None
     ) -> list[Detection]:
-        """Return what is found in each image within its limits, in coordinates of the batch."""
+        """Detect objects in a batch from the backbone's `features`, and return one dict of tensors per image.
+
+        `limits` has optional filters for each image, such as a score threshold. Boxes are in pixels of the resized
+        image.
+        """
 
     @abstractmethod
     def _losses(self, batch: ImageList, features: dict[str, Tensor], targets: Sequence[Target]) -> dict[str, Tensor]:
-        """Return the losses by name; boxes, masks and keypoints of the targets are in coordinates of the batch."""
+        """Return the losses by name. The targets are in the coordinates of the resized images."""

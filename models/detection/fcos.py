@@ -1,10 +1,10 @@
-"""FCOS: a class, a box and a centredness of every cell of a feature pyramid, without anchors of several shapes.
+"""FCOS, an anchor-free detector that predicts a class, a box and a centerness at each cell of a feature pyramid.
 
 Sources: Tian et al., "FCOS: Fully Convolutional One-Stage Object Detection", arXiv:1904.01355; "FCOS: A simple and
 strong anchor-free object detector", arXiv:2006.09214.
 
-Letters in shapes: N images, C channels, H and W cells of a feature map or pixels of an image, A cells of all maps, G
-true boxes of an image, K cells that learn an object.
+Shape notation: N = images, C = channels, H and W = height and width of a feature map or image, A = cells of all maps,
+G = ground-truth boxes of an image, K = cells matched to an object.
 """
 
 from __future__ import annotations
@@ -64,16 +64,15 @@ NormLayer = Callable[..., nn.Module]
 
 
 class FCOSClassificationHead(nn.Module):
-    """Computes the logits of every cell, by convolutions that all feature maps share.
+    """Computes the logits of every cell, with convolutions that all feature maps share.
 
     Args:
         in_channels: channels of each map, a multiple of 32 for the default `norm_layer`.
-        num_anchors: boxes of each cell; 1 for an `FCOS`.
-        num_classes: logits of each cell.
+        num_anchors: anchors per cell; 1 for `FCOS`.
+        num_classes: number of classes.
         num_convs: number of convolutions before the logits.
-        prior_probability: share of cells that the untrained head takes for an object, in (0, 1).
-        norm_layer: makes the layer after each of these convolutions from its number of channels; None for group norm in
-            32 groups.
+        prior_probability: the object probability that the untrained head predicts, in (0, 1).
+        norm_layer: normalization layer factory, called with the number of channels; None for group norm in 32 groups.
 
     Raises:
         InvalidArgumentError: `num_classes` is not a positive integer.
@@ -98,19 +97,18 @@ class FCOSClassificationHead(nn.Module):
         self.num_anchors = num_anchors
 
     def forward(self, maps: Sequence[Tensor]) -> list[Tensor]:
-        """Turn feature maps (N, C, H, W) into logits (N, H * W, num_classes) of each."""
+        """Turn feature maps (N, C, H, W) into logits (N, H * W, num_classes) per map."""
         return [by_anchor(self.cls_logits(self.conv(x)), self.num_classes) for x in maps]
 
 
 class FCOSRegressionHead(nn.Module):
-    """Computes box codes and centredness of every cell, by convolutions that all feature maps share.
+    """Predicts box distances and centerness for each cell, with convolutions that all feature maps share.
 
     Args:
         in_channels: channels of each map, a multiple of 32 for the default `norm_layer`.
-        num_anchors: boxes of each cell; 1 for an `FCOS`.
+        num_anchors: anchors per cell; 1 for `FCOS`.
         num_convs: number of convolutions before the two outputs.
-        norm_layer: makes the layer after each of these convolutions from its number of channels; None for group norm in
-            32 groups.
+        norm_layer: normalization layer factory, called with the number of channels; None for group norm in 32 groups.
     """
 
     def __init__(
@@ -120,12 +118,12 @@ class FCOSRegressionHead(nn.Module):
         self.conv = _tower(in_channels, num_convs, norm_layer)
         self.bbox_reg = nn.Conv2d(in_channels, num_anchors * 4, 3, padding=1)
         self.bbox_ctrness = nn.Conv2d(in_channels, num_anchors, 3, padding=1)
-        # The reference draws random weights in this order: equal seeds then give equal models.
+        # Initialize in the same order as torchvision, so that the same seed gives the same weights.
         for module in (self.bbox_reg, self.bbox_ctrness, self.conv):
             normal_init(module)
 
     def forward(self, maps: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
-        """Turn feature maps (N, C, H, W) into codes (N, H * W, 4) and logits of centredness (N, H * W) of each."""
+        """Turn feature maps (N, C, H, W) into box distances (N, H * W, 4) and centerness logits (N, H * W) per map."""
         hidden = [self.conv(x) for x in maps]
         codes = [by_anchor(F.relu(self.bbox_reg(x)), 4) for x in hidden]
         return codes, [by_anchor(self.bbox_ctrness(x), 1)[:, :, 0] for x in hidden]
@@ -140,12 +138,12 @@ def _tower(channels: int, num_convs: int, norm_layer: NormLayer | None) -> nn.Se
 
 
 class FCOSHead(nn.Module):
-    """Computes logits, box codes and centredness of every cell, by convolutions that all feature maps share.
+    """Predicts class logits, box distances and centerness for each cell, with layers that all feature maps share.
 
     Args:
         in_channels: channels of each map, a multiple of 32.
-        num_anchors: boxes of each cell; 1 for an `FCOS`.
-        num_classes: logits of each cell.
+        num_anchors: anchors per cell; 1 for `FCOS`.
+        num_classes: number of classes.
         num_convs: number of convolutions before the outputs; None for 4.
 
     Raises:
@@ -159,41 +157,42 @@ class FCOSHead(nn.Module):
         self.regression_head = FCOSRegressionHead(in_channels, num_anchors, convs)
 
     def forward(self, maps: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor], list[Tensor]]:
-        """Turn feature maps (N, C, H, W) into what the detector learns of each cell.
+        """Compute the predictions for each cell of the feature maps (N, C, H, W).
 
         Returns:
-            For each map logits (N, H * W, num_classes), codes (N, H * W, 4) and logits of centredness (N, H * W).
+            For each map: class logits (N, H * W, num_classes), box distances (N, H * W, 4) and centerness logits
+            (N, H * W).
         """
         return self.classification_head(maps), *self.regression_head(maps)
 
 
 class FCOS(Detector):
-    """FCOS; `Detector.predict` and `Detector.losses` say what goes in and out.
+    """FCOS. See `Detector.predict` and `Detector.losses` for its inputs and outputs.
 
     Args:
         backbone: a network that turns images (N, 3, H, W) into a dict of feature maps of `backbone.out_channels`
             channels each, the finest first.
-        num_classes: number of classes, with the background, which is learned as no class at all.
-        min_size: length in pixels that an image's shorter side is resized to, or several lengths, of which training
-            draws one for each image and inference takes the last.
-        max_size: greatest length in pixels of the longer side of a resized image.
+        num_classes: number of classes, including the background, whose training target is all zeros.
+        min_size: target length in pixels of an image's shorter side. Given several lengths, training picks one at
+            random per image, and inference uses the last.
+        max_size: maximum length in pixels of the longer side of a resized image.
         image_mean: mean of each channel, for images in [0, 1]; None for ImageNet's.
         image_std: standard deviation of each channel; None for ImageNet's.
-        anchor_generator: lays one square at each cell, of the size of the cell; None for five maps of strides 8, 16,
-            32, 64 and 128.
-        head: turns the list of feature maps into logits, codes and centredness, as `FCOSHead` does; None for an
+        anchor_generator: generates one square anchor per cell, as large as the map's stride; None for five maps with
+            strides 8, 16, 32, 64 and 128.
+        head: turns the list of feature maps into logits, box distances and centerness, as `FCOSHead` does; None for an
             `FCOSHead`.
-        center_sampling_radius: cells whose centres are nearer than this to an object's centre, in units of the cells'
-            size, learn the object; above 0.
+        center_sampling_radius: a cell can be matched to an object only within this distance of the object's center, in
+            units of the cell size; above 0.
         score_thresh: scores of detections must be above this, in [0, 1].
-        nms_thresh: overlap (IoU) above which the weaker of two detections of one class goes, in [0, 1].
-        detections_per_img: greatest number of detections of an image.
-        topk_candidates: greatest number of pairs of a cell and a class of each map that enter non-maximum suppression.
-        options: `size_divisible`, to multiples of which in pixels a batch is padded, 32 if left out; `fixed_size`, the
-            height and width in pixels that every image gets in the place of `min_size` and `max_size`.
+        nms_thresh: IoU threshold for per-class non-maximum suppression (NMS), in [0, 1].
+        detections_per_img: maximum number of detections per image.
+        topk_candidates: maximum number of (cell, class) pairs per feature map before NMS.
+        options: `size_divisible` pads the batch to a multiple of this many pixels (default 32). `fixed_size` resizes
+            every image to this (height, width) in pixels, overriding `min_size` and `max_size`.
 
     Raises:
-        InvalidArgumentError: an option has another name; a threshold is outside [0, 1]; a number is not a positive
+        InvalidArgumentError: an option is unknown; a threshold is outside [0, 1]; a count or size is not a positive
             integer; `center_sampling_radius` is not above 0; there is not one anchor at each cell; or the backbone has
             no `out_channels`.
     """
@@ -232,6 +231,7 @@ class FCOS(Detector):
             raise InvalidArgumentError(f"center_sampling_radius must be above 0, got {center_sampling_radius!r}")
         self.anchor_generator = anchor_generator
         self.head = FCOSHead(channels, 1, num_classes) if head is None else head
+        self._move_transform_last()
         self.center_sampling_radius = center_sampling_radius
         self.score_thresh = score_thresh
         self.nms_thresh = nms_thresh
@@ -264,14 +264,16 @@ class FCOS(Detector):
     def _losses(self, batch: ImageList, features: dict[str, Tensor], targets: Sequence[Target]) -> dict[str, Tensor]:
         maps = list(features.values())
         head = self.head(maps)
-        # (N, A, classes), (N, A, 4), (N, A)
+        # Concatenate the head's outputs over all feature maps: class logits (images, anchors, classes), distances to
+        # the box sides (images, anchors, 4), and centerness logits (images, anchors).
         logits, codes, centredness = (at_least_float32(torch.cat(x, dim=1)) for x in head)
         check_labels(targets, logits.shape[-1])
         anchors = self.anchor_generator(batch, maps)[0]
         reach = self._reach(anchors, [x.shape[1] for x in head[0]])
-        matches = torch.stack([self._match(target["boxes"], anchors, reach) for target in targets])  # (N, A)
+        # The index of the ground-truth box matched to each anchor, or -1 for background: (images, anchors).
+        matches = torch.stack([self._match(target["boxes"], anchors, reach) for target in targets])
         image, anchor = torch.where(matches >= 0)
-        # Boxes and labels of all images in a row; `first` tells where each image's begin.
+        # The targets of all images are concatenated, so offset each match by the index of its image's first box.
         counts = torch.tensor([0, *(len(target["boxes"]) for target in targets)], device=matches.device)
         truth = matches[image, anchor] + counts.cumsum(0)[image]
         boxes = torch.cat([target["boxes"] for target in targets])[truth]
@@ -288,21 +290,22 @@ class FCOS(Detector):
                 centredness[image, anchor], _centredness(self.box_coder.encode(boxes, anchors)), reduction="sum"
             ),
         }
-        # One object at least, so that a batch without any has finite losses.
+        # Divide by at least 1, so that the losses stay finite for a batch without objects.
         return {name: loss / max(len(truth), 1) for name, loss in losses.items()}
 
     def _reach(self, anchors: Tensor, counts: Sequence[int]) -> tuple[Tensor, Tensor]:
-        """Return the distances to an object's farthest side between which each of the anchors (A, 4) learns it.
+        """Return the range of object sizes that each anchor is responsible for, so that each map handles one scale.
 
-        Each map has its octave of sizes, the finest map all sizes below too, and the coarsest all above:
-        arXiv:1904.01355, section 3.2, whose octaves of 64 to 512 pixels are these multiples of the strides.
+        Size means the distance from the anchor's center to the farthest side of the object's box. Each feature map
+        covers 4 to 8 times its stride, which gives the limits of 64 to 512 pixels in arXiv:1904.01355, section 3.2. The
+        finest map has no lower bound, and the coarsest has no upper bound.
 
         Args:
             anchors: float xyxy (A, 4), the squares of all maps, the finest map first.
             counts: number of cells of each map.
 
         Returns:
-            The least and the greatest distance in pixels, (A,) each.
+            The minimum and maximum distance in pixels, (A,) each.
         """
         side = anchors[:, 2] - anchors[:, 0]
         least, most = side * 4, side * 8
@@ -311,30 +314,36 @@ class FCOS(Detector):
         return least, most
 
     def _match(self, boxes: Tensor, anchors: Tensor, reach: tuple[Tensor, Tensor]) -> Tensor:
-        """Return the index of the true box (G, 4) that each anchor (A, 4) learns, or `BELOW_LOW`: int64 (A,)."""
+        """Return the index of the ground-truth box that each anchor should predict, or -1 for background.
+
+        An anchor matches a box if its center is inside the box and near the box's center, and its distance to the box's
+        farthest side is within `reach`, a (minimum, maximum) for each anchor.
+        """
         if len(boxes) == 0:
             return torch.full_like(anchors[:, 0], BELOW_LOW, dtype=torch.int64)
-        centers = (anchors[:, :2] + anchors[:, 2:]) / 2  # (A, 2)
+        centers = (anchors[:, :2] + anchors[:, 2:]) / 2  # (anchors, 2)
         side = anchors[:, 2] - anchors[:, 0]
-        from_center = (centers[:, None] - (boxes[:, :2] + boxes[:, 2:]) / 2).abs().amax(dim=2)  # (A, G)
-        start, end = centers[:, None] - boxes[:, :2], boxes[:, 2:] - centers[:, None]  # (A, G, 2)
-        from_sides = torch.cat((start, end), dim=2)  # (A, G, 4)
+        # The larger of the x and y distances between each anchor's and each box's center: (anchors, boxes).
+        from_center = (centers[:, None] - (boxes[:, :2] + boxes[:, 2:]) / 2).abs().amax(dim=2)
+        # The distances from each anchor's center to each box's left and top sides, and to its right and bottom sides.
+        start, end = centers[:, None] - boxes[:, :2], boxes[:, 2:] - centers[:, None]
+        from_sides = torch.cat((start, end), dim=2)  # (anchors, boxes, 4)
         farthest = from_sides.amax(dim=2)
         least, most = (bound[:, None] for bound in reach)
         fits = (from_center < self.center_sampling_radius * side[:, None]) & (from_sides.amin(dim=2) > 0)
         fits &= (farthest > least) & (farthest < most)
-        # Where several objects fit, the smallest is the hardest to find elsewhere.
+        # If an anchor matches several boxes, choose the smallest box, because it has the fewest other anchors to match.
         area, truth = torch.where(fits, box_area(boxes), torch.inf).min(dim=1)
         return torch.where(area.isinf(), BELOW_LOW, truth)
 
 
 def _centredness(distances: Tensor) -> Tensor:
-    """Return how near the middle of a box a cell lies, from 0 at the sides to 1: (K,). arXiv:1904.01355, equation 3.
+    """Return FCOS's centerness target for each point in a box: 0 at the box's edges and 1 at its center.
 
-    Args:
-        distances: codes (K, 4) of `LinearBoxCoder`, none below 0.
+    `distances` is (points, 4): the non-negative distances l, t, r, b to the left, top, right and bottom sides. The
+    result is sqrt(min(l, r) / max(l, r) * min(t, b) / max(t, b)), from arXiv:1904.01355, equation 3.
     """
-    across, down = distances[:, 0::2], distances[:, 1::2]  # (K, 2) each
+    across, down = distances[:, 0::2], distances[:, 1::2]  # (left, right) and (top, bottom) of each point
     return ((across.amin(dim=1) / across.amax(dim=1)) * (down.amin(dim=1) / down.amax(dim=1))).sqrt()
 
 
@@ -348,14 +357,14 @@ def fcos_resnet50_fpn(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> FCOS:
-    """Build FCOS over ResNet-50 with a feature pyramid (32.3 M parameters).
+    """Build FCOS on ResNet-50 with a feature pyramid (32.3 M parameters).
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 91.
-        weights_backbone: weights of the ResNet alone: a member of `ResNet50_Weights`, the name of one, or None for
-            random ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the ResNet's five parts, counted from its last stage, are trained; 0 to
-            5, or None for 3. A ResNet without trained weights is trained whole.
+        num_classes: number of classes, including the background; the published weights have 91.
+        weights_backbone: pretrained backbone weights: a member of `ResNet50_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 5, or None for 3.
+            Without pretrained weights, all stages are trained.
         **kwargs: options of `FCOS`: `min_size`, `max_size`, `image_mean`, `image_std`, `anchor_generator`, `head`,
             `center_sampling_radius`, `score_thresh`, `nms_thresh`, `detections_per_img`, `topk_candidates`,
             `size_divisible` and `fixed_size`.

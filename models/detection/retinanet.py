@@ -1,11 +1,10 @@
-"""RetinaNet: classes and boxes of anchors on every cell of a feature pyramid, trained with the focal loss.
+"""RetinaNet, a one-stage detector with anchors on a feature pyramid, trained with the focal loss.
 
-Source: Lin et al., "Focal Loss for Dense Object Detection", arXiv:1708.02002. The second version: Zhang et al.,
-"Bridging the Gap Between Anchor-based and Anchor-free Detection via Adaptive Training Sample Selection",
-arXiv:1912.02424.
+Source: Lin et al., "Focal Loss for Dense Object Detection", arXiv:1708.02002. For the v2 model: Zhang et al., "Bridging
+the Gap Between Anchor-based and Anchor-free Detection via Adaptive Training Sample Selection", arXiv:1912.02424.
 
-Letters in shapes: N images, C channels, H and W cells of a feature map or pixels of an image, K anchors at each cell, A
-anchors of all maps.
+Shape notation: N = images, C = channels, H and W = height and width of a feature map or image, K = anchors at each
+cell, A = anchors of all maps.
 """
 
 from __future__ import annotations
@@ -68,14 +67,14 @@ NormLayer = Callable[..., nn.Module]
 
 
 class RetinaNetClassificationHead(nn.Module):
-    """Computes the logits of every anchor, by four convolutions that all feature maps share.
+    """Computes the logits of every anchor, with four convolutions that all feature maps share.
 
     Args:
         in_channels: channels of each map.
         num_anchors: anchors at each cell.
-        num_classes: logits of each anchor.
-        prior_probability: share of anchors that the untrained head takes for an object, in (0, 1).
-        norm_layer: makes the layer after each convolution from its number of channels; None for no such layer.
+        num_classes: number of classes.
+        prior_probability: the object probability that the untrained head predicts, in (0, 1).
+        norm_layer: normalization layer factory, called with the number of channels; None for no normalization.
 
     Raises:
         InvalidArgumentError: `num_classes` is not a positive integer.
@@ -99,29 +98,29 @@ class RetinaNetClassificationHead(nn.Module):
         self.num_anchors = num_anchors
 
     def forward(self, maps: Sequence[Tensor]) -> list[Tensor]:
-        """Turn feature maps (N, C, H, W) into logits (N, H * W * K, num_classes) of each."""
+        """Turn each feature map (N, C, H, W) into class logits (N, H * W * num_anchors, num_classes)."""
         return [by_anchor(self.cls_logits(self.conv(x)), self.num_classes) for x in maps]
 
 
 class RetinaNetRegressionHead(nn.Module):
-    """Computes the box codes of every anchor, by four convolutions that all feature maps share.
+    """Computes the box deltas of every anchor, with four convolutions that all feature maps share.
 
     Args:
         in_channels: channels of each map.
         num_anchors: anchors at each cell.
-        norm_layer: makes the layer after each convolution from its number of channels; None for no such layer.
+        norm_layer: normalization layer factory, called with the number of channels; None for no normalization.
     """
 
     def __init__(self, in_channels: int, num_anchors: int, norm_layer: NormLayer | None = None) -> None:
         super().__init__()
         self.conv = _tower(in_channels, norm_layer)
         self.bbox_reg = nn.Conv2d(in_channels, num_anchors * 4, 3, padding=1)
-        # The reference draws random weights in this order: equal seeds then give equal models.
+        # Initialize in the same order as torchvision, so that the same seed gives the same weights.
         for module in (self.bbox_reg, self.conv):
             normal_init(module)
 
     def forward(self, maps: Sequence[Tensor]) -> list[Tensor]:
-        """Turn feature maps (N, C, H, W) into codes (N, H * W * K, 4) of each."""
+        """Turn each feature map (N, C, H, W) into box deltas (N, H * W * K, 4), for K anchors per position."""
         return [by_anchor(self.bbox_reg(self.conv(x)), 4) for x in maps]
 
 
@@ -130,13 +129,13 @@ def _tower(channels: int, norm_layer: NormLayer | None) -> nn.Sequential:
 
 
 class RetinaNetHead(nn.Module):
-    """Computes logits and box codes of every anchor, by four convolutions each that all feature maps share.
+    """Predicts class logits and box deltas for each anchor, with two subnets that all feature maps share.
 
     Args:
         in_channels: channels of each map.
         num_anchors: anchors at each cell.
-        num_classes: logits of each anchor.
-        norm_layer: makes the layer after each convolution from its number of channels; None for no such layer.
+        num_classes: number of classes.
+        norm_layer: normalization layer factory, called with the number of channels; None for no normalization.
 
     Raises:
         InvalidArgumentError: `num_classes` is not a positive integer.
@@ -152,40 +151,43 @@ class RetinaNetHead(nn.Module):
         self.regression_head = RetinaNetRegressionHead(in_channels, num_anchors, norm_layer)
 
     def forward(self, maps: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
-        """Turn feature maps (N, C, H, W) into logits (N, H * W * K, num_classes) and codes (N, H * W * K, 4)."""
+        """Return a list of class logits and a list of box deltas, each with one tensor per feature map.
+
+        A map (N, C, H, W) with K anchors per position gives logits (N, H * W * K, num_classes) and deltas (N, H * W *
+        K, 4).
+        """
         return self.classification_head(maps), self.regression_head(maps)
 
 
 class RetinaNet(Detector):
-    """RetinaNet; `Detector.predict` and `Detector.losses` say what goes in and out.
+    """RetinaNet. See `Detector.predict` and `Detector.losses` for its inputs and outputs.
 
     Args:
         backbone: a network that turns images (N, 3, H, W) into a dict of feature maps of `backbone.out_channels`
             channels each, the finest first.
-        num_classes: number of classes, with the background, which is learned as no class at all.
-        min_size: length in pixels that an image's shorter side is resized to, or several lengths, of which training
-            draws one for each image and inference takes the last.
-        max_size: greatest length in pixels of the longer side of a resized image.
+        num_classes: number of classes, including the background, whose training target is all zeros.
+        min_size: target length in pixels of an image's shorter side. Given several lengths, training picks one at
+            random per image, and inference uses the last.
+        max_size: maximum length in pixels of the longer side of a resized image.
         image_mean: mean of each channel, for images in [0, 1]; None for ImageNet's.
         image_std: standard deviation of each channel; None for ImageNet's.
-        anchor_generator: lays the anchors; None for three sizes, a third of an octave apart, and three aspect ratios on
-            each of five maps.
-        head: turns the list of feature maps into logits and codes, as `RetinaNetHead` does; None for a `RetinaNetHead`
-            without normalisation.
+        anchor_generator: generates the anchors; None for three sizes (a factor of 2**(1/3) apart) and three aspect
+            ratios on each of five maps.
+        head: turns the list of feature maps into logits and box deltas, as `RetinaNetHead` does; None for a
+            `RetinaNetHead` without normalization.
         proposal_matcher: must be None; anchors are matched by `fg_iou_thresh` and `bg_iou_thresh`.
         score_thresh: scores of detections must be above this, in [0, 1].
-        nms_thresh: overlap (IoU) above which the weaker of two detections of one class goes, in [0, 1].
-        detections_per_img: greatest number of detections of an image.
-        fg_iou_thresh: overlap (IoU) with a true box from which on an anchor counts as an object in the losses.
-        bg_iou_thresh: overlap (IoU) below which an anchor counts as background in the losses.
-        topk_candidates: greatest number of pairs of an anchor and a class of each map that enter non-maximum
-            suppression.
-        giou_loss: whether boxes are learned by their generalised IoU rather than by the distance of their codes.
-        options: `size_divisible`, to multiples of which in pixels a batch is padded, 32 if left out; `fixed_size`, the
-            height and width in pixels that every image gets in the place of `min_size` and `max_size`.
+        nms_thresh: IoU threshold for per-class non-maximum suppression (NMS), in [0, 1].
+        detections_per_img: maximum number of detections per image.
+        fg_iou_thresh: minimum IoU with a ground-truth box for an anchor to count as foreground in the losses.
+        bg_iou_thresh: IoU below which an anchor counts as background in the losses.
+        topk_candidates: maximum number of (anchor, class) pairs per feature map before NMS.
+        giou_loss: whether box regression uses the generalized IoU loss instead of the L1 loss on the deltas.
+        options: `size_divisible` pads the batch to a multiple of this many pixels (default 32). `fixed_size` resizes
+            every image to this (height, width) in pixels, overriding `min_size` and `max_size`.
 
     Raises:
-        InvalidArgumentError: an option has another name; a threshold is outside [0, 1]; a number is not a positive
+        InvalidArgumentError: an option is unknown; a threshold is outside [0, 1]; a count or size is not a positive
             integer; `proposal_matcher` is not None; or the backbone has no `out_channels`.
     """
 
@@ -227,6 +229,7 @@ class RetinaNet(Detector):
         if head is None:
             head = RetinaNetHead(channels, self.anchor_generator.num_anchors_per_location()[0], num_classes)
         self.head = head
+        self._move_transform_last()
         self.giou_loss = giou_loss
         self.score_thresh = score_thresh
         self.nms_thresh = nms_thresh
@@ -260,7 +263,8 @@ class RetinaNet(Detector):
 
     def _losses(self, batch: ImageList, features: dict[str, Tensor], targets: Sequence[Target]) -> dict[str, Tensor]:
         maps = list(features.values())
-        logits, codes = (at_least_float32(torch.cat(x, dim=1)) for x in self.head(maps))  # (N, A, classes), (N, A, 4)
+        # Concatenate all feature maps: class logits (images, anchors, classes) and box deltas (images, anchors, 4).
+        logits, codes = (at_least_float32(torch.cat(x, dim=1)) for x in self.head(maps))
         check_labels(targets, logits.shape[-1])
         anchors = self.anchor_generator(batch, maps)[0]
         class_losses, box_losses = [], []
@@ -273,7 +277,7 @@ class RetinaNet(Detector):
             wanted = torch.zeros_like(logit)
             wanted[objects, target["labels"][truth]] = 1
             counted = matches != BETWEEN
-            # One object at least, so that an image without any has a finite loss.
+            # Divide by at least 1, so that the loss stays finite for an image without objects.
             class_loss = sigmoid_focal_loss(logit[counted], wanted[counted], reduction="sum")
             class_losses.append(class_loss / max(len(truth), 1))
             box_loss = self._box_loss(code[objects], anchors[objects], target["boxes"][truth])
@@ -284,14 +288,17 @@ class RetinaNet(Detector):
         }
 
     def _box_loss(self, codes: Tensor, anchors: Tensor, boxes: Tensor) -> Tensor:
-        """Return the summed loss of codes of anchors that are to give boxes, all of one shape (..., 4)."""
+        """Return the summed box regression loss: generalized IoU if `giou_loss` is set, otherwise L1 on the deltas.
+
+        `codes` are the predicted deltas relative to `anchors`, and `boxes` are the ground truth. All are (matches, 4).
+        """
         if self.giou_loss:
             return generalized_box_iou_loss(self.box_coder.decode(codes, anchors), boxes, reduction="sum")
         return F.l1_loss(codes, self.box_coder.encode(boxes, anchors), reduction="sum")
 
 
 def _anchors() -> AnchorGenerator:
-    """Return three sizes and three aspect ratios for each of five maps: arXiv:1708.02002, section 4."""
+    """Return the default anchors: three sizes and three aspect ratios per map (arXiv:1708.02002, section 4)."""
     return AnchorGenerator(
         sizes=tuple((size, int(size * 2 ** (1 / 3)), int(size * 2 ** (2 / 3))) for size in (32, 64, 128, 256, 512)),
         aspect_ratios=((0.5, 1.0, 2.0),) * 5,
@@ -312,14 +319,14 @@ def retinanet_resnet50_fpn(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> RetinaNet:
-    """Build RetinaNet over ResNet-50 with a feature pyramid (34.1 M parameters).
+    """Build RetinaNet on ResNet-50 with a feature pyramid (34.1 M parameters).
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 91.
-        weights_backbone: weights of the ResNet alone: a member of `ResNet50_Weights`, the name of one, or None for
-            random ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the ResNet's five parts, counted from its last stage, are trained; 0 to
-            5, or None for 3. A ResNet without trained weights is trained whole.
+        num_classes: number of classes, including the background; the published weights have 91.
+        weights_backbone: pretrained backbone weights: a member of `ResNet50_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 5, or None for 3.
+            Without pretrained weights, all stages are trained.
         **kwargs: options of `RetinaNet`: `min_size`, `max_size`, `image_mean`, `image_std`, `anchor_generator`, `head`,
             `score_thresh`, `nms_thresh`, `detections_per_img`, `fg_iou_thresh`, `bg_iou_thresh`, `topk_candidates`,
             `giou_loss`, `size_divisible` and `fixed_size`.
@@ -345,20 +352,20 @@ def retinanet_resnet50_fpn_v2(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> RetinaNet:
-    """Build RetinaNet over ResNet-50 with a feature pyramid, and group norm in its heads (38.2 M parameters).
+    """Build RetinaNet on ResNet-50 with a feature pyramid, and group norm in its heads (38.2 M parameters).
 
-    It learns boxes by their generalised IoU.
+    Box regression uses the generalized IoU loss.
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 91.
-        weights_backbone: weights of the ResNet alone: a member of `ResNet50_Weights`, the name of one, or None for
-            random ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the ResNet's five parts, counted from its last stage, are trained; 0 to
-            5, or None for 3. A ResNet without trained weights is trained whole.
+        num_classes: number of classes, including the background; the published weights have 91.
+        weights_backbone: pretrained backbone weights: a member of `ResNet50_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 5, or None for 3.
+            Without pretrained weights, all stages are trained.
         **kwargs: options of `RetinaNet`: `min_size`, `max_size`, `image_mean`, `image_std`, `anchor_generator`, `head`,
             `score_thresh`, `nms_thresh`, `detections_per_img`, `fg_iou_thresh`, `bg_iou_thresh`, `topk_candidates`,
-            `giou_loss`, `size_divisible` and `fixed_size`; if left out, `giou_loss` is True and `head` has group norm
-            in 32 groups.
+            `giou_loss`, `size_divisible` and `fixed_size`. By default, `giou_loss` is True and `head` has group norm in
+            32 groups.
     """
     backbone = resnet50_fpn(
         weights,

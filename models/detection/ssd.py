@@ -1,9 +1,9 @@
-"""SSD: classes and boxes of default boxes over several feature maps, in one pass.
+"""SSD, a one-stage detector that classifies and refines default boxes (anchors) on several feature maps.
 
 Source: Liu et al., "SSD: Single Shot MultiBox Detector", arXiv:1512.02325.
 
-Letters in shapes: N images, C channels, H and W cells of a feature map or pixels of an image, K default boxes at each
-cell, A default boxes of all maps.
+Shape notation: N = images, C = channels, H and W = height and width of a feature map or image, K = default boxes at
+each cell, A = default boxes of all maps.
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ __all__ = [
 
 
 class SSDScoringHead(nn.Module):
-    """A block for each feature map, whose results are put in one row.
+    """Applies one block to each feature map, and concatenates the outputs.
 
     Args:
-        module_list: for each map what turns it into (N, K * num_columns, H, W).
-        num_columns: values of each default box.
+        module_list: one block per feature map, each with an output of shape (N, K * num_columns, H, W).
+        num_columns: number of values per default box.
     """
 
     def __init__(self, module_list: nn.ModuleList, num_columns: int) -> None:
@@ -75,18 +75,21 @@ class SSDScoringHead(nn.Module):
         self.num_columns = num_columns
 
     def forward(self, maps: Sequence[Tensor]) -> Tensor:
-        """Turn feature maps (N, C, H, W) into values (N, A, num_columns), in the order of `DefaultBoxGenerator`."""
+        """Apply each block to its feature map, and return (images, default boxes of all maps, num_columns).
+
+        The rows are in the order in which `DefaultBoxGenerator` returns the default boxes (anchors).
+        """
         pairs = zip(self.module_list, maps, strict=True)
         return torch.cat([by_anchor(block(x), self.num_columns) for block, x in pairs], dim=1)
 
 
 class SSDClassificationHead(SSDScoringHead):
-    """Computes the logits of every default box, by a convolution for each feature map.
+    """Computes the logits of every default box, with one convolution for each feature map.
 
     Args:
         in_channels: channels of each map.
         num_anchors: default boxes at each cell of each map.
-        num_classes: number of classes, with the background.
+        num_classes: number of classes, including the background.
 
     Raises:
         InvalidArgumentError: `num_classes` is not a positive integer.
@@ -98,7 +101,7 @@ class SSDClassificationHead(SSDScoringHead):
 
 
 class SSDRegressionHead(SSDScoringHead):
-    """Computes the box codes of every default box, by a convolution for each feature map.
+    """Computes the box deltas of every default box, with one convolution for each feature map.
 
     Args:
         in_channels: channels of each map.
@@ -117,12 +120,12 @@ def _convolutions(in_channels: Sequence[int], num_anchors: Sequence[int], column
 
 
 class SSDHead(nn.Module):
-    """Computes logits and box codes of every default box.
+    """Computes logits and box deltas of every default box.
 
     Args:
         in_channels: channels of each feature map.
         num_anchors: default boxes at each cell of each map.
-        num_classes: number of classes, with the background.
+        num_classes: number of classes, including the background.
 
     Raises:
         InvalidArgumentError: `num_classes` is not a positive integer.
@@ -134,32 +137,33 @@ class SSDHead(nn.Module):
         self.regression_head = SSDRegressionHead(in_channels, num_anchors)
 
     def forward(self, maps: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
-        """Turn feature maps (N, C, H, W) into logits (N, A, num_classes) and codes (N, A, 4)."""
+        """Return class logits (images, anchors, num_classes) and box deltas (images, anchors, 4) for all maps."""
         return self.classification_head(maps), self.regression_head(maps)
 
 
 class SSD(Detector):
-    """SSD; `Detector.predict` and `Detector.losses` say what goes in and out.
+    """SSD. See `Detector.predict` and `Detector.losses` for its inputs and outputs.
 
     Args:
         backbone: a network that turns images (N, 3, H, W) into a dict of feature maps.
-        anchor_generator: lays the default boxes over these maps.
+        anchor_generator: generates the default boxes for these maps.
         size: height and width in pixels that every image is resized to.
-        num_classes: number of classes, with the background.
+        num_classes: number of classes, including the background.
         image_mean: mean of each channel, for images in [0, 1]; None for ImageNet's.
         image_std: standard deviation of each channel; None for ImageNet's.
-        head: turns the list of feature maps into logits (N, A, num_classes) and codes (N, A, 4); None for an `SSDHead`.
+        head: turns the list of feature maps into logits (N, A, num_classes) and deltas (N, A, 4); None for an
+            `SSDHead`.
         score_thresh: scores of detections must be above this, in [0, 1].
-        nms_thresh: overlap (IoU) above which the weaker of two detections of one class goes, in [0, 1].
-        detections_per_img: greatest number of detections of an image.
-        iou_thresh: overlap (IoU) with a true box from which on a default box counts as an object in the losses.
-        topk_candidates: greatest number of boxes of a class in an image that enter non-maximum suppression.
-        positive_fraction: share of objects among the default boxes that the loss of classes is taken over, above 0.
-        options: `size_divisible`, to multiples of which in pixels a batch is padded, 1 if left out; `fixed_size`, the
-            height and width in pixels that images get in the place of `size`.
+        nms_thresh: IoU threshold for per-class non-maximum suppression (NMS), in [0, 1].
+        detections_per_img: maximum number of detections per image.
+        iou_thresh: minimum IoU with a ground-truth box for a default box to count as foreground in the losses.
+        topk_candidates: maximum number of boxes per class and image before NMS.
+        positive_fraction: fraction of positives among the default boxes in the classification loss; above 0.
+        options: `size_divisible` pads the batch to a multiple of this many pixels (default 1). `fixed_size` is a
+            (height, width) in pixels that overrides `size`.
 
     Raises:
-        InvalidArgumentError: an option has another name; a threshold or fraction is outside [0, 1]; or a number is not
+        InvalidArgumentError: an option is unknown; a threshold or fraction is outside [0, 1]; or a count or size is not
             a positive integer.
     """
 
@@ -197,13 +201,15 @@ class SSD(Detector):
             anchors = anchor_generator.num_anchors_per_location()
             head = SSDHead(retrieve_out_channels(backbone, size), anchors, num_classes)
         self.head = head
+        self._move_transform_last()
         self.score_thresh = score_thresh
         self.nms_thresh = nms_thresh
         self.detections_per_img = detections_per_img
         self.iou_thresh = iou_thresh
         self.topk_candidates = topk_candidates
         self.positive_fraction = positive_fraction
-        # 1 over what SSD's published code calls the variances of default boxes, 0.1 and 0.2.
+        # The box regression targets (dx, dy, dw, dh) are multiplied by these weights. SSD's published code equivalently
+        # divides them by (0.1, 0.1, 0.2, 0.2), which it calls variances.
         self.box_coder = BoxCoder((10.0, 10.0, 5.0, 5.0))
 
     def _detect(
@@ -212,7 +218,9 @@ class SSD(Detector):
         capacity = capacity_of(limits, self.detections_per_img)
         logits, codes, anchors = self._scores(batch, features)
         scores = of_wanted_labels(logits.softmax(dim=-1), limits)
-        # A box suppresses only weaker ones, so those below every limit need not enter. The margin covers rounding.
+        # To save work, drop boxes before NMS if they score below the lowest threshold that any image asks for. They
+        # would be dropped afterward anyway, and can only suppress boxes with even lower scores. The factor 0.99 leaves
+        # a margin for rounding errors.
         needed = 0.99 * min(limit.score_threshold for limit in limits) if limits else 0.0
         image, anchor, label, score = best_of_classes(
             scores[:, :, 1:],
@@ -221,7 +229,8 @@ class SSD(Detector):
         )
         boxes = self.box_coder.decode(codes[image, anchor], anchors[anchor])
         found = choose(
-            Candidates(boxes, score, label + 1, image),  # 0 is background
+            # Add 1 to restore the class index, since the background column 0 was removed from `scores` above.
+            Candidates(boxes, score, label + 1, image),
             batch.image_sizes,
             iou_threshold=nms_threshold_of(limits, self.nms_thresh),
             limit=capacity,
@@ -231,7 +240,8 @@ class SSD(Detector):
     def _losses(self, batch: ImageList, features: dict[str, Tensor], targets: Sequence[Target]) -> dict[str, Tensor]:
         logits, codes, anchors = self._scores(batch, features)
         check_labels(targets, logits.shape[-1])
-        labels = torch.zeros(logits.shape[:2], dtype=torch.int64, device=logits.device)  # (N, A)
+        # The target class of each default box, initially 0 for background: (images, default boxes).
+        labels = torch.zeros(logits.shape[:2], dtype=torch.int64, device=logits.device)
         box_loss = codes.new_zeros(())
         matched = 0
         for i, target in enumerate(targets):
@@ -244,26 +254,33 @@ class SSD(Detector):
             wanted = self.box_coder.encode(target["boxes"][truth], anchors[objects])
             box_loss = box_loss + F.smooth_l1_loss(codes[i, objects], wanted, reduction="sum")
             matched += len(truth)
-        class_loss = F.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="none").view_as(labels)  # (N, A)
+        # The unreduced loss of each default box: (images, default boxes).
+        class_loss = F.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="none").view_as(labels)
         counted = self._hard_examples(class_loss.detach(), labels > 0)
-        # One object at least, so that a batch without any has a finite loss.
+        # Divide by at least 1, so that the losses stay finite for a batch without objects.
         return {
             "bbox_regression": box_loss / max(matched, 1),
             "classification": class_loss[counted].sum() / max(matched, 1),
         }
 
     def _scores(self, batch: ImageList, features: dict[str, Tensor]) -> tuple[Tensor, Tensor, Tensor]:
-        """Return logits (N, A, num_classes), codes (N, A, 4) and default boxes (A, 4)."""
+        """Run the head and the anchor generator on the feature maps.
+
+        Return class logits (images, anchors, num_classes), box deltas (images, anchors, 4) and anchors (anchors, 4).
+        """
         maps = list(features.values())
         logits, codes = self.head(maps)
         return at_least_float32(logits), at_least_float32(codes), self.anchor_generator(batch, maps)[0]
 
     def _hard_examples(self, loss: Tensor, objects: Tensor) -> Tensor:
-        """Return the objects, and the background with the highest loss: bool (N, A). arXiv:1512.02325, section 2.2.
+        """Choose the default boxes that count in the classification loss, by hard negative mining.
+
+        Return a bool mask (N, A), for N images and A default boxes. It selects all positives, and enough of the
+        highest-loss negatives that the positives make up `positive_fraction` (arXiv:1512.02325, section 2.2).
 
         Args:
             loss: (N, A), the loss of each default box.
-            objects: bool (N, A), the boxes that are matched with a true one.
+            objects: bool (N, A), the default boxes that are matched to a ground-truth box.
         """
         negatives_each = (1 - self.positive_fraction) / self.positive_fraction
         wanted = negatives_each * objects.sum(dim=1, keepdim=True)
@@ -272,12 +289,12 @@ class SSD(Detector):
 
 
 class SSDVGGBackbone(nn.Module):
-    """VGG-16 cut before its fourth pooling, and five smaller maps behind it: arXiv:1512.02325, section 3.
+    """VGG-16 up to its fourth pooling layer, followed by five downsampling blocks (arXiv:1512.02325, section 3).
 
     Args:
-        network: the VGG-16; it is taken apart, and its first parts are frozen.
-        trainable_layers: how many of its five parts, counted from the last, are left to train; 0 to 5. All parts but
-            the first begin with a pooling.
+        network: the VGG-16. Its layers are reused, and the early ones are frozen in place.
+        trainable_layers: number of trainable stages, counted from the last, 0 to 5. Each stage but the first starts
+            with a pooling layer.
     """
 
     def __init__(self, network: VGG, trainable_layers: int) -> None:
@@ -285,9 +302,11 @@ class SSDVGGBackbone(nn.Module):
         layers = list(network.features.children())
         pools = [i for i, layer in enumerate(layers) if isinstance(layer, nn.MaxPool2d)]
         freeze_first(layers, [0, *pools[:-1]], trainable_layers)
-        # Rounding up gives the paper's map of 38 cells for images of 300 pixels.
+        # Round the pooled size up, so that a 300-pixel image gives the paper's 38 x 38 feature map.
         layers[pools[2]].ceil_mode = True  # type: ignore[assignment]
-        self.scale_weight = nn.Parameter(torch.full((512,), 20.0))  # the first scale in section 3.1
+        # A learned per-channel scale for the first feature map, applied after its L2 normalization. The initial value
+        # 20 is from the SSD paper, section 3.1.
+        self.scale_weight = nn.Parameter(torch.full((512,), 20.0))
         self.features = nn.Sequential(*layers[: pools[3]])
         smaller = nn.ModuleList(
             [
@@ -298,7 +317,7 @@ class SSDVGGBackbone(nn.Module):
             ]
         )
         xavier_init(smaller)
-        # VGG's linear layers as convolutions, the first of them thinned out.
+        # VGG's fully connected layers fc6 and fc7 as convolutions, with fc6 dilated.
         linear = nn.Sequential(
             nn.MaxPool2d(3, stride=1, padding=1),
             nn.Conv2d(512, 1024, 3, padding=6, dilation=6),
@@ -310,9 +329,12 @@ class SSDVGGBackbone(nn.Module):
         self.extra = nn.ModuleList([nn.Sequential(*layers[pools[3] : pools[4]], linear), *smaller])
 
     def forward(self, x: Tensor) -> dict[str, Tensor]:
-        """Turn images (N, 3, H, W) into six maps by number, of 38, 19, 10, 5, 3 and 1 squared cells for 300 pixels."""
+        """Turn images (N, 3, H, W) into six feature maps, keyed "0" to "5".
+
+        For 300 x 300 images, their heights and widths are 38, 19, 10, 5, 3 and 1.
+        """
         x = self.features(x)
-        # This map's values are much larger than the others': arXiv:1512.02325, section 3.1.
+        # L2-normalize this map, because its values are much larger than the others' (arXiv:1512.02325, section 3.1).
         maps = [self.scale_weight[:, None, None] * F.normalize(x)]
         for block in self.extra:
             x = block(x)
@@ -321,7 +343,7 @@ class SSDVGGBackbone(nn.Module):
 
 
 def _shrinking_block(in_channels: int, out_channels: int, *, stride: int, padding: int) -> nn.Sequential:
-    """Return what makes a smaller map from the one before: a narrow 1 x 1 and a 3 x 3 convolution."""
+    """Return a block that computes the next smaller map: a 1 x 1 bottleneck and a 3 x 3 convolution."""
     narrow = out_channels // 2
     return nn.Sequential(
         nn.Conv2d(in_channels, narrow, 1),
@@ -332,11 +354,11 @@ def _shrinking_block(in_channels: int, out_channels: int, *, stride: int, paddin
 
 
 def refuse_size(options: Mapping[str, Any], side: int) -> None:
-    """Check that a builder is not asked for another size than the one that its images have.
+    """Reject the `size` option in a builder whose input size is fixed.
 
     Args:
-        options: what the builder was given for `SSD`.
-        side: height and width in pixels of the builder's images.
+        options: the builder's keyword arguments for `SSD`.
+        side: the fixed input height and width in pixels.
 
     Raises:
         InvalidArgumentError: `size` is among the options.
@@ -357,17 +379,17 @@ def ssd300_vgg16(
     trainable_backbone_layers: int | None = None,
     **kwargs: Any,
 ) -> SSD:
-    """Build SSD over VGG-16 (35.6 M parameters), for images of 300 x 300 pixels.
+    """Build SSD on VGG-16 (35.6 M parameters), for images of 300 x 300 pixels.
 
     Args:
-        num_classes: number of classes, with the background; the published weights have 91.
-        weights_backbone: weights of the VGG-16 alone: a member of `VGG16_Weights`, the name of one, or None for random
-            ones. They are not used where there are `weights`.
-        trainable_backbone_layers: how many of the VGG's five parts, counted from the last, are trained; 0 to 5, or None
-            for 4. A VGG without trained weights is trained whole.
+        num_classes: number of classes, including the background; the published weights have 91.
+        weights_backbone: pretrained backbone weights: a member of `VGG16_Weights`, its name, or None for random
+            initialization. Ignored if `weights` is given.
+        trainable_backbone_layers: number of trainable backbone stages, counted from the last; 0 to 5, or None for 4.
+            Without pretrained weights, all stages are trained.
         **kwargs: options of `SSD`: `image_mean`, `image_std`, `head`, `score_thresh`, `nms_thresh`,
-            `detections_per_img`, `iou_thresh`, `topk_candidates` and `positive_fraction`; if left out, `image_mean` and
-            `image_std` are those of the first VGG weights.
+            `detections_per_img`, `iou_thresh`, `topk_candidates` and `positive_fraction`. By default, `image_mean` and
+            `image_std` match the original VGG weights.
 
     Raises:
         InvalidArgumentError: `size` is among the options.
@@ -376,13 +398,13 @@ def ssd300_vgg16(
     is_trained = weights is not None or weights_backbone is not None
     trainable = num_trainable_layers(trainable_backbone_layers, is_trained=is_trained, most=5, default=4)
     backbone = SSDVGGBackbone(vgg16(weights=weights_backbone, progress=progress), trainable)
-    # arXiv:1512.02325, section 3.1, for the ratios, and section 3.4, on COCO, for the sizes; the steps are those of its
-    # published code.
+    # The aspect ratios are from arXiv:1512.02325, section 3.1, and the COCO scales from section 3.4. The steps are from
+    # the paper's published code.
     anchors = DefaultBoxGenerator(
         [[2], [2, 3], [2, 3], [2, 3], [2], [2]],
         scales=[0.07, 0.15, 0.33, 0.51, 0.69, 0.87, 1.05],
         steps=[8, 16, 32, 64, 100, 300],
     )
-    # VGG's first weights were trained on values up to 255, from which a mean was subtracted.
+    # The original VGG weights expect mean-subtracted values on a scale of 0 to 255.
     defaults: dict[str, Any] = {"image_mean": (0.48235, 0.45882, 0.40784), "image_std": (1 / 255,) * 3}
     return SSD(backbone, anchors, (300, 300), num_classes, **defaults | kwargs)

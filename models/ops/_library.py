@@ -35,19 +35,21 @@ __all__ = [
 ]
 
 ABI: Final = 13
-"""The interface that this package needs, of the library and of the kernels for CUDA."""
+"""The ABI version that this package requires of the CPU library and the CUDA kernels."""
 
 _OK, _INVALID_BATCH_INDEX, _OUT_OF_MEMORY, _CUDA_ERROR = 0, 2, 3, 1000
 
 _NAME: Final = "libzoofleet_ops.so"
 
 OVERRIDE: Final = "ZOOFLEET_OPS_LIBRARY"
-"""The environment variable with the path of a CPU library to load; what belongs to it is then looked for beside
-it."""
+"""The environment variable that overrides the path of libzoofleet_ops.so.
+
+If it is set, the compiled CUDA kernels are also looked for in that library's folder.
+"""
 
 
 class RoIAlignParams(ctypes.Structure):
-    """The C structure `zoofleet_roi_align_params`."""
+    """The sizes and options of a RoIAlign call. Mirrors the C structure `zoofleet_roi_align_params`."""
 
     _fields_ = (
         ("batch", c_int64),
@@ -65,7 +67,7 @@ class RoIAlignParams(ctypes.Structure):
 
 
 class PasteParams(ctypes.Structure):
-    """The C structure `zoofleet_paste_params`."""
+    """The sizes and threshold for pasting masks into an image. Mirrors the C structure `zoofleet_paste_params`."""
 
     _fields_ = (
         ("masks", c_int64),
@@ -77,13 +79,13 @@ class PasteParams(ctypes.Structure):
 
 
 class PrototypeParams(ctypes.Structure):
-    """The C structure `zoofleet_prototype_params`."""
+    """The sizes for combining basis masks into instance masks. Mirrors the C structure `zoofleet_prototype_params`."""
 
     _fields_ = tuple((name, c_int64) for name in ("masks", "images", "channels", "height", "width"))
 
 
 class CorrelationParams(ctypes.Structure):
-    """The C structure `zoofleet_correlation_params`."""
+    """The sizes of a RAFT correlation lookup. Mirrors the C structure `zoofleet_correlation_params`."""
 
     _fields_ = (
         ("batch", c_int64),
@@ -98,7 +100,7 @@ class CorrelationParams(ctypes.Structure):
 
 
 class ResizeParams(ctypes.Structure):
-    """The C structure `zoofleet_resize_params`."""
+    """The image and filter sizes of a resize. Mirrors the C structure `zoofleet_resize_params`."""
 
     _fields_ = (
         ("height", c_int64),
@@ -112,19 +114,22 @@ class ResizeParams(ctypes.Structure):
 
 
 class ResizeAxis(ctypes.Structure):
-    """The C structure `zoofleet_resize_axis`."""
+    """A resize of one axis from `full` to `out` pixels, of which `count` are kept from `start` on.
+
+    Mirrors the C structure `zoofleet_resize_axis`.
+    """
 
     _fields_ = (("full", c_int64), ("out", c_int64), ("start", c_int64), ("count", c_int64), ("bicubic", c_int32))
 
 
 class YuvImage(ctypes.Structure):
-    """The C structure `zoofleet_yuv_image`."""
+    """A YUV 4:2:0 frame and its coefficients for conversion to RGB. Mirrors the C structure `zoofleet_yuv_image`."""
 
     _fields_ = (("planes", c_void_p), ("coefficients", ctypes.c_int16 * 6))
 
 
 class BilinearParams(ctypes.Structure):
-    """The C structure `zoofleet_bilinear_params`."""
+    """The sizes and input strides of a bilinear resize. Mirrors the C structure `zoofleet_bilinear_params`."""
 
     _fields_ = (
         ("height", c_int64),
@@ -137,7 +142,10 @@ class BilinearParams(ctypes.Structure):
 
 
 class ResizeTaps(ctypes.Structure):
-    """The C structure `zoofleet_resize_taps`."""
+    """Pointers to a resize filter's tables: the first input index and the weights for each output row and column.
+
+    Mirrors the C structure `zoofleet_resize_taps`.
+    """
 
     _fields_ = (
         ("row_firsts", c_void_p),
@@ -148,7 +156,7 @@ class ResizeTaps(ctypes.Structure):
 
 
 class ArgmaxParams(ctypes.Structure):
-    """The C structure `zoofleet_argmax_params`."""
+    """The sizes for upsampling logits and taking their argmax. Mirrors the C structure `zoofleet_argmax_params`."""
 
     _fields_ = (
         ("channels", c_int64),
@@ -161,7 +169,10 @@ class ArgmaxParams(ctypes.Structure):
 
 
 class ArgmaxTaps(ctypes.Structure):
-    """The C structure `zoofleet_argmax_taps`."""
+    """Pointers to the bilinear upsampling tables: the input index and weights for each output row and column.
+
+    Mirrors the C structure `zoofleet_argmax_taps`.
+    """
 
     _fields_ = (
         ("aboves", c_void_p),
@@ -173,7 +184,10 @@ class ArgmaxTaps(ctypes.Structure):
 
 
 class Cuda(ctypes.Structure):
-    """The C structure `zoofleet_cuda`."""
+    """The CUDA driver functions and loaded module with which the C library launches kernels.
+
+    Mirrors the C structure `zoofleet_cuda`.
+    """
 
     _fields_ = (("get_function", c_void_p), ("launch", c_void_p), ("fill", c_void_p), ("module", c_void_p))
 
@@ -224,7 +238,8 @@ _SIGNATURES: Final = {
 
 
 def _folders() -> list[Path]:
-    # A wheel has its files beside this one; an editable install in its own folder, which it adds to the package's path.
+    # A wheel installs the built files next to this module. An editable install puts them in a separate folder, which it
+    # adds to the package's `__path__`.
     return list(dict.fromkeys([Path(__file__).parent, *map(Path, sys.modules[__package__].__path__)]))
 
 
@@ -232,7 +247,7 @@ _CHECKOUT: Final = Path(__file__).resolve().parents[2]
 
 
 def built(name: str) -> list[Path]:
-    """Return where a file that the build makes may be."""
+    """Return the paths at which to look for the compiled file `name`, such as libzoofleet_ops.so, in search order."""
     if override := os.environ.get(OVERRIDE):
         return [Path(override) if name == _NAME else Path(override).with_name(name)]
     in_checkout = [_CHECKOUT / "build" / "ops"] if (_CHECKOUT / "csrc" / "CMakeLists.txt").is_file() else []
@@ -240,7 +255,7 @@ def built(name: str) -> list[Path]:
 
 
 def source_folders() -> list[Path]:
-    """Return where the sources of the kernels for CUDA may be."""
+    """Return the candidate folders of the CUDA kernel sources, in search order."""
     return [*(folder / "csrc" for folder in _folders()), _CHECKOUT / "csrc"]
 
 
@@ -265,8 +280,9 @@ def _load() -> ctypes.CDLL:
         return library
     lines = "".join(f"\n  - {cause}" for cause in causes)
     hint = (
-        "it is built only on Linux with a C++ compiler. Install one, such as g++, and reinstall zoofleet with "
-        f"pip's --no-cache-dir; or run scripts/build-ops in a source tree, or name the library in {OVERRIDE}"
+        "it is built only on Linux with a C++ compiler. Install one, such as g++, and reinstall zoofleet with pip's "
+        "--force-reinstall --no-deps --no-cache-dir --no-binary zoofleet; "
+        f"or run scripts/build-ops in a source tree, or name the library in {OVERRIDE}"
     )
     raise KernelLibraryError(f"{_NAME} could not be loaded; {hint}. Tried:{lines}")
 
@@ -275,12 +291,12 @@ cpu: Final = _load()
 
 
 def check(status: int) -> None:
-    """Raise the error that a kernel's status stands for; do nothing where it stands for success.
+    """Raise the exception for a kernel's status code, unless it indicates success.
 
     Raises:
-        InvalidArgumentError: a batch index names no image.
-        MemoryError: the kernel found no memory.
-        InternalError: the kernel refused its arguments, or CUDA reported an error.
+        InvalidArgumentError: a batch index is out of range.
+        MemoryError: the kernel ran out of memory.
+        InternalError: the kernel rejected its arguments, or CUDA reported an error.
     """
     if status == _OK:
         return

@@ -4,7 +4,7 @@ Source: Liu et al., "Video Swin Transformer", CVPR 2022, arXiv:2106.13230. Windo
 `zoofleet.models.swin_transformer` with time as a third axis.
 
 In shapes, N is the number of clips, C the number of channels, T, H and W are the frames, height and width of a clip or
-a map, with a prime for those of an output, and L is the number of tokens in a window.
+feature map (T', H' and W' for an output), and L is the number of tokens in a window.
 """
 
 from __future__ import annotations
@@ -42,11 +42,12 @@ __all__ = [
 
 
 class ShiftedWindowAttention3d(ShiftedWindowAttention):
-    """Attention within windows over time, height and width, which shrink to maps smaller than they are."""
+    """Shifted window attention over time, height and width. A window shrinks to fit a smaller feature map."""
 
     def _define_positions(self) -> None:
         super()._define_positions()
-        self.relative_position_index = relative_position_index(self.window_size)  # (L, L)
+        # Store the index as (tokens, tokens), as in the video checkpoints. The image model stores it flattened.
+        self.relative_position_index = relative_position_index(self.window_size)
 
     def _window(self, size: Sequence[int]) -> tuple[int, ...]:
         return tuple(min(s, w) for s, w in zip(size, self.window_size, strict=True))
@@ -62,10 +63,10 @@ class PatchEmbed3d(nn.Module):
     """Project patches to tokens: (N, in_channels, T, H, W) to (N, T', H', W', embed_dim).
 
     Args:
-        patch_size: in time, height and width; the last patch of an axis is filled up with zeros.
+        patch_size: (time, height, width) of a patch. The input is zero-padded to a multiple of it.
         in_channels: channels of the input.
         embed_dim: channels of the output.
-        norm_layer: makes a normalisation layer from its number of channels, `embed_dim`; None for none.
+        norm_layer: normalization layer factory, called with `embed_dim`; None for no normalization.
     """
 
     def __init__(
@@ -82,34 +83,35 @@ class PatchEmbed3d(nn.Module):
         self.norm = nn.Identity() if norm_layer is None else norm_layer(embed_dim)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(N, in_channels, T, H, W) to (N, T', H', W', embed_dim)."""
+        """Map clips (N, in_channels, T, H, W) to one embedding per patch: (N, time, height, width, embed_dim)."""
         time, height, width = (-s % p for s, p in zip(x.shape[2:], self.patch_size, strict=True))
         x = self.proj(F.pad(x, (0, width, 0, height, 0, time)))
-        out: Tensor = self.norm(x.permute(0, 2, 3, 4, 1))  # (N, T', H', W', embed_dim)
+        out: Tensor = self.norm(x.permute(0, 2, 3, 4, 1))  # Channels last: (N, time, height, width, embed_dim).
         return out
 
 
 class SwinTransformer3d(nn.Module):
-    """Patches over time and space, stages of window attention, and a linear classifier over the mean.
+    """Video Swin: a 3-D patch embedding, stages of window attention, average pooling and a linear classifier.
 
     Args:
-        patch_size: size of a patch in frames, and height and width in pixels.
+        patch_size: (frames, height, width) of a patch, with height and width in pixels.
         embed_dim: channels of the first stage; they double from stage to stage.
         depths: number of blocks in each stage.
         num_heads: number of attention heads in each stage.
         window_size: size of a window in patches, in time, height and width.
-        mlp_ratio: channels between the MLPs' layers as a multiple of a stage's.
-        dropout: probability after the patches, after the attention and after each layer of the MLPs.
-        attention_dropout: probability on the attention's weights.
-        stochastic_depth_prob: that of the last block; it grows evenly from 0 at the first.
-        num_classes: length of the output.
-        norm_layer: makes a normalisation layer from its number of channels.
-        block: makes a block; takes the arguments of `SwinTransformerBlock3d`.
-        downsample_layer: makes the layer between two stages from the number of channels and `norm_layer`.
-        patch_embed: makes the projection of patches; takes the arguments of `PatchEmbed3d`.
+        mlp_ratio: hidden dimension of each MLP, as a multiple of the stage's channels.
+        dropout: dropout probability after the patch embedding, the attention and each layer of the MLPs.
+        attention_dropout: dropout probability for the attention weights.
+        stochastic_depth_prob: stochastic depth probability of the last block. It increases linearly from 0 at the
+            first.
+        num_classes: number of classes.
+        norm_layer: normalization layer factory, called with the number of channels.
+        block: block factory, called with the arguments of `SwinTransformerBlock3d`.
+        downsample_layer: factory for the layer between two stages, called with the channels and `norm_layer`.
+        patch_embed: patch embedding factory, called with the arguments of `PatchEmbed3d`.
 
     Raises:
-        InvalidArgumentError: not as many depths as heads.
+        InvalidArgumentError: `depths` and `num_heads` differ in length.
     """
 
     def __init__(
@@ -149,14 +151,21 @@ class SwinTransformer3d(nn.Module):
         )
         channels = embed_dim << (len(depths) - 1)
         self.norm = norm_layer(channels)
+        self.avgpool = nn.AdaptiveAvgPool3d(1)
         self.head = nn.Linear(channels, num_classes)
         init_linear(self)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        # A model that was pickled whole by Zoofleet before version 0.9 lacks the pooling submodule, so add it.
+        if not hasattr(self, "avgpool"):
+            self.avgpool = nn.AdaptiveAvgPool3d(1)
 
     def forward(self, x: Tensor) -> Tensor:
         """Classify clips.
 
         Args:
-            x: (N, 3, T, H, W) float of any length and size, normalised as the weights' transforms do.
+            x: (N, 3, T, H, W) float of any length and size, normalized with the weights' transforms.
 
         Returns:
             Logits (N, num_classes).
@@ -166,8 +175,9 @@ class SwinTransformer3d(nn.Module):
         """
         if x.ndim != 5 or x.shape[1] != 3:
             raise InvalidArgumentError(f"clips of shape {tuple(x.shape)}: the model takes (N, 3, T, H, W)")
-        x = self.norm(self.features(self.pos_drop(self.patch_embed(x))))  # (N, T', H', W', C)
-        logits: Tensor = self.head(x.mean((1, 2, 3)))
+        # The last feature map, channels-last: (N, time, height, width, C).
+        x = self.norm(self.features(self.pos_drop(self.patch_embed(x))))
+        logits: Tensor = self.head(self.avgpool(x.permute(0, 4, 1, 2, 3)).flatten(1))
         return logits
 
 

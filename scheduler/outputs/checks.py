@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from zoofleet._formats import Format, Place
 from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.delta.log import require_deltalake
 from zoofleet._outputs.registry import FORMATS
@@ -55,7 +56,8 @@ def checked_output(
     if wanted == DELTA:
         require_deltalake(" on the scheduler")
     elif wanted not in FORMATS:
-        raise InvalidArgumentError(f"output format {wanted} is unknown; accepted: JSONL, PARQUET, COCO and DELTA")
+        *others, last = (each.name for each in Format.at(Place.CLUSTER))
+        raise InvalidArgumentError(f"output format {wanted} is unknown; accepted: {', '.join(others)} and {last}")
     elif output.prune:
         raise InvalidArgumentError("prune is set for a folder of parts; accepted: the output format DELTA")
     else:

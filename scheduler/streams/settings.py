@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 from google.protobuf.duration_pb2 import Duration
 
+from zoofleet._formats import Format, Place
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import redacted, shown
 from zoofleet._wire import kinds
@@ -24,7 +25,7 @@ from zoofleet.v1.streams_pb2 import Stream, StreamOutput, StreamPictures, Webhoo
 
 _SCHEMES: Final = ("rtsp", "rtsps", "http", "https")
 _MAX_SOURCE: Final = 2048
-_FORMATS: Final = (jobs_pb2.Output.FORMAT_UNSPECIFIED, jobs_pb2.Output.FORMAT_JSONL, jobs_pb2.Output.FORMAT_PARQUET)
+_FORMATS: Final = {jobs_pb2.Output.Format.Value(f"FORMAT_{each.name}"): each.name for each in Format.at(Place.CAMERA)}
 
 _ROLL_SECONDS: Final = 300.0
 _MIN_KEY_BYTES: Final = 16
@@ -160,11 +161,11 @@ def _check_source(source: str, secret: str) -> None:
 
 
 def _checked_output(asked: StreamOutput, settings: Stream, config: SchedulerConfig) -> StreamOutput:
-    if asked.format not in _FORMATS:
+    if asked.format and asked.format not in _FORMATS:
         known = jobs_pb2.Output.Format.DESCRIPTOR.values_by_number.get(asked.format)
         name = known.name.removeprefix("FORMAT_") if known else asked.format
         raise InvalidArgumentError(
-            f"the output format of a camera is {name}; accepted: JSONL, PARQUET", "output.format"
+            f"the output format of a camera is {name}; accepted: {', '.join(_FORMATS.values())}", "output.format"
         )
     output = checked_output(jobs_pb2.Output(uri=asked.uri, format=asked.format), (), settings.tenant, config)
     retention = seconds_of(settings.retention)

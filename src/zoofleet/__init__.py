@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from zoofleet._client.video_segments import Videos
     from zoofleet._local.owning_client import local_cluster
     from zoofleet._runs.api import Run, submit
+    from zoofleet._runs.datasets.stored import write_dataset
     from zoofleet._values.count_history import CategoryCount, CountHistory, CountPeriod, RegionCounts
     from zoofleet._values.counts import CountEvent, Counts, Line, LineCount, Zone, ZoneCount
     from zoofleet._values.event_pictures import EventPicture, StreamPictures
@@ -150,6 +151,7 @@ __all__ = [
     "read_objects",
     "read_output",
     "submit",
+    "write_dataset",
 ]
 
 _HOMES: Final = {
@@ -197,6 +199,7 @@ _HOMES: Final = {
     "_values.recordings": ("Recording",),
     "_local.owning_client": ("local_cluster",),
     "_runs.api": ("Run", "submit"),
+    "_runs.datasets.stored": ("write_dataset",),
     "_values.counts": ("Line", "Zone", "Counts", "CountEvent", "LineCount", "ZoneCount"),
     "_values.video": ("FrameResults", "VideoTask", "VideoInfo", "VideoSummary"),
     "_values.weights": ("CustomWeights", "OnnxGraph", "OnnxRecipe", "Preprocessing", "Quantization"),

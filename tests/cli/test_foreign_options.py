@@ -69,7 +69,7 @@ def test_every_command_with_our_option_names_it(path, typed, ours):
         ("worker", "--batch 8", "--batch-size"),
         ("video", "--project runs", "--out."),
         ("cameras add", "--project runs", "--output-uri"),
-        ("submit", "--save-txt", "docs/tasks.md"),
+        ("submit", "--save-txt", "--output-format yolo"),
         ("submit", "--scor-threshold 1", "--score-threshold"),
     ],
 )

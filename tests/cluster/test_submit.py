@@ -184,7 +184,8 @@ def test_a_second_run_merges_only_the_changes_into_its_folder(submit, option):
     printed = submit(*option, "photos", "--skip-done", "out").stdout
     assert "3 results" in printed and "skipped 1 item already done\n" in printed
     names = [Path(record["item"]).stem for record in records() if "error" not in record]
-    assert (sorted(names[:2]), sorted(names[2:])) == (["deleted", "same"], ["added", "repaired", "replaced"])
+    assert sorted(names) == ["added", "deleted", "repaired", "replaced", "same"]
+    assert records() == sorted(records(), key=lambda record: record["item"])
     assert len(records()) == 5
 
 
@@ -224,7 +225,7 @@ def test_a_second_run_of_files_in_place_lists_only_what_is_left(submit):
     assert "skipped 2 items already done" in submit("large", "--skip-done", "out").stdout
     os.utime("large/a.jpg")
     assert "skipped 1 item already done" in submit("large", "--skip-done", "out").stdout
-    assert [record["item"] for record in records()] == ["large/b.jpg", "large/a.jpg"]
+    assert [record["item"] for record in records()] == ["large/a.jpg", "large/b.jpg"]
 
 
 def test_a_second_run_skips_whole_videos(submit):

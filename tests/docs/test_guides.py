@@ -178,7 +178,8 @@ def test_datasets(home: tuple[Path, Up], tmp_path: Path, monkeypatch: pytest.Mon
     printed = run("docs/datasets.md", tmp_path, home[1])
     assert "['recordings/a.mp4'] (1, 512)" in printed
     assert re.findall(r"(?m)^(\d) float16 \(\d+, \d+, 2\)$", printed) == list("12345")
-    dataset = COCO(tmp_path / "dataset/annotations/instances_default.json")
+    assert re.search(r"mask_AP50 +1\.0000", printed)
+    dataset = COCO(tmp_path / "coco/annotations/instances_default.json")
     assert len(dataset.imgs) == len(dataset.anns) == 3
     for each in dataset.anns.values():
         x0, y0, x1, y1 = {"red": RED, "green": GREEN}[dataset.cats[each["category_id"]]["name"]]
@@ -294,20 +295,28 @@ def test_detection(home: tuple[Path, Up]) -> None:
 
 
 @pytest.mark.cluster
-def test_crops_and_yolo_labels(home: tuple[Path, Up], tmp_path: Path) -> None:
+def test_crops_cut_outs_and_blurring(home: tuple[Path, Up], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "photos" / "sub").mkdir(parents=True)
-    image, exif = Image.new("RGB", (400, 300), "white"), Image.Exif()
+    image, exif = Image.new("RGB", (400, 300)), Image.Exif()
     image.save(tmp_path / "photos/a.jpg")
     ImageDraw.Draw(image).rectangle((240, 30, 360, 150), fill="red")
     exif[0x0112] = 6  # as a phone stores a turned photo
     image.rotate(90, expand=True).save(tmp_path / "photos/sub/a.jpg", exif=exif)
-    run("docs/tasks.md#crops-and-yolo-labels", tmp_path, home[1])
-    with Image.open(tmp_path / "crops/square/sub/a.jpg-0.png") as crop:
-        assert np.asarray(crop).mean((0, 1)) == pytest.approx((255, 0, 0), abs=50)
-    label, *box = (tmp_path / "labels/sub/a.txt").read_text().split()
-    assert categories(ModelName.parse(DETECTOR))[int(label)] == "square"
-    assert list(map(float, box)) == pytest.approx([0.75, 0.3, 0.3, 0.4], abs=0.04)
-    assert (tmp_path / "labels/a.txt").read_text() == ""
+    (path := tmp_path / "masks.onnx").write_bytes(graphs.yolo(masks=True))
+    monkeypatch.setitem(MODELS, "maskrcnn_resnet50_fpn", model := "onnx_detector@masks")
+    with Client(home[1].address) as client:
+        client.add_weights(model, path, onnx=OnnxRecipe("yolo"), preprocessing=graphs.SQUASH, categories=graphs.COLORS)
+    run("docs/tasks.md#crops-cut-outs-and-blurring", tmp_path, home[1])
+
+    def pixels(name):
+        with Image.open(tmp_path / name) as file:
+            return np.asarray(file).astype(int)
+
+    assert pixels("crops/red/sub/a.jpg-0.png").mean((0, 1)) == pytest.approx((255, 0, 0), abs=50)
+    cut_out, blurred = pixels("cut-outs/sub/a.jpg.png"), pixels("blurred/sub/a.jpg.png")
+    assert cut_out[90, 300] == pytest.approx((255, 0, 0, 255), abs=5) and cut_out[200, 100, 3] == 0
+    assert blurred[90, 248, 0] < 230 < cut_out[90, 248, 0] and blurred[90, 225, 0] < 10
+    assert not pixels("cut-outs/a.jpg.png")[..., 3].any()
 
 
 @pytest.mark.cluster

@@ -107,7 +107,7 @@ def respelled(line):
 
 def copy_of(path):
     target = io.BytesIO()
-    count = parquet_copy.write_copy(path, target)
+    count = parquet_copy.write_copy(lambda: path.read_bytes().splitlines(True), target, path.parent)
     table = parquet.ParquetFile(target).read(use_threads=False)
     assert table.num_rows == count
     return table
@@ -218,6 +218,6 @@ def test_embeddings_are_copied_by_arrow_in_bounded_memory(tmp_path, monkeypatch)
             allocated.append(pa.total_allocated_bytes())
             return super().write(data)
 
-    assert parquet_copy.write_copy(path, target := Target()) == 2000
+    assert parquet_copy.write_copy(lambda: path.read_bytes().splitlines(True), target := Target(), path.parent) == 2000
     assert parquet.ParquetFile(target).num_row_groups > 10
     assert max(allocated) - allocated[0] < 4_000_000  # half of the table

@@ -15,6 +15,7 @@ from tests.support.runs import command
 from tests.support.sample_results import MASKS, SAMPLES, result_of
 
 from zoofleet import Detect, FrameResults, Segmentation, read_output
+from zoofleet._formats import Format
 from zoofleet._outputs import coco
 from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.csv_copy import read_records
@@ -26,11 +27,11 @@ from zoofleet._outputs.parts import File, rows_of_frame, with_files
 from zoofleet._outputs.records import record_of
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._runs import count_files
+from zoofleet._runs.datasets.layouts import LAYOUTS
 from zoofleet._runs.destination import Destination
 from zoofleet._runs.exporting import output_records
 from zoofleet._runs.folders import copies
 from zoofleet._runs.folders.writer import ResultWriter
-from zoofleet._runs.formats import Format
 from zoofleet._runs.report import Report
 from zoofleet._values.outcomes import OUTCOME_KINDS
 from zoofleet._values.result_fields import ANSWER_FIELDS, FIELDS, outcome_fields
@@ -220,7 +221,7 @@ def test_the_samples_and_routes_are_complete():
     assert {key for sample in SAMPLES for key in expected(sample)} >= FIELDS.keys() - {
         *("model_name", "error", "by_source", "ticks", "key_frame")  # tests/runs checks these with real jobs
     }
-    assert {form for _, form, _ in ROUTES} == set(Format)
+    assert {form for _, form, _ in ROUTES} == set(Format) - set(LAYOUTS)  # datasets have only labels
     assert all(f"`{key}`" in read("docs/outputs.md#csv") for key in BOOKKEEPING)
     assert [each.key for each in ANSWER_FIELDS if not each.noun or f"`{each.key}`" not in read("docs/outputs.md")] == []
 

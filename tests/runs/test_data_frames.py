@@ -25,6 +25,7 @@ def products(client):
     return pd.DataFrame(columns, pd.Index(["k1", "k2", "k3", "k4", "k1"], name="sku"))
 
 
+@pytest.mark.filterwarnings("ignore:your column 'category' is named")
 def test_results_follow_the_rows_and_columns_of_the_input(products):
     before = products.copy()
     table = submit(products, BEST).to_pandas()
@@ -35,6 +36,7 @@ def test_results_follow_the_rows_and_columns_of_the_input(products):
 
 
 @pytest.mark.parametrize("suffix", ["csv", "parquet", "jsonl"])
+@pytest.mark.filterwarnings("ignore:your column 'category' is named")
 def test_the_file_has_the_columns_too(products, suffix):
     submit(products.drop("k3"), BEST, f"labels.{suffix}")
     readers = {"csv": pd.read_csv, "parquet": pd.read_parquet, "jsonl": lambda name: read_output(name).to_pandas()}

@@ -56,14 +56,15 @@ def as_csv(table):
 def test_a_column_of_paths_and_urls_joins_with_its_results(site, column, capsys):
     paths = ["./in/red.png", f"{site}/in/blue.png?size=1", "in/gone.png", "./in/red.png", f"{site}/gone"]
     run = submit(column(paths), TASK)
-    joined = pd.DataFrame({"item": paths}).merge(pickle.loads(pickle.dumps(run)).to_pandas(), how="left")
+    joined = pd.DataFrame({"path": paths}).join(pickle.loads(pickle.dumps(run)).to_pandas())
+    assert joined.item.tolist() == paths
     assert joined.category.fillna("").tolist() == ["red", "blue", "", "red", ""]
     assert (run.result_count, run.error_count, joined.error.notna().sum()) == (4, 2, 2)
     assert not capsys.readouterr().out
     save_image(Path("in/gone.png"), "green")
     save_image(Path("gone"), "green")
     again = submit(paths, TASK, skip_done="out")
-    assert again.skipped_count == 2 and sorted(again.to_pandas().category) == ["blue", "green", "green", "red"]
+    assert again.skipped_count == 2 and again.to_pandas().category.tolist() == ["red", "blue", "green", "red", "green"]
 
 
 def test_the_command_takes_urls_and_lists(site):
@@ -99,7 +100,10 @@ def test_every_job_and_output_gives_the_table_of_the_csv():
     for source in (run.jobs[0].name, "first.csv", "table", "copy.parquet", "copy"):
         command(f"jobs results {source} --out again/{source}.csv")
         found.append(pd.read_csv(f"again/{source}.csv"))
-    expected, *others = (each.sort_values(["item", "model", "label"]) for each in (pd.read_csv("first.csv"), *found))
+    assert all("best.onnx" in set(each.given_model) for each in found[:2])
+    # Only the run knows how the user named its models.
+    tables = (each.drop(columns="given_model", errors="ignore") for each in (pd.read_csv("first.csv"), *found))
+    expected, *others = (each.sort_values(["item", "model", "label"]) for each in tables)
     assert len(expected) == 11 and set(run.to_pandas().sku) == {2**60 + n for n in range(5)}
     for other in others:
         pd.testing.assert_frame_equal(other.reset_index(drop=True), expected.reset_index(drop=True))
@@ -190,10 +194,12 @@ def test_a_notebook_shows_a_progress_bar():
     assert "Warning" not in "".join(each["content"].get("text", "") for each in messages)
 
 
-@pytest.mark.parametrize("options", ["--skip-done out", "--output-format delta"])
-def test_a_moved_project_gets_a_warning(options):
+@pytest.mark.parametrize(
+    ("options", "move"), [("--skip-done out", shutil.copytree), ("--output-format delta", os.rename)]
+)
+def test_a_moved_or_copied_project_gets_a_warning_if_its_rows_are_doubled(options, move):
     command(f"submit in -m {CLASSIFIER} {options}")
-    Path("in").rename("moved")
+    move("in", "moved")
     ended = command(f"submit moved -m {CLASSIFIER} {options}")
     assert "moved" in (ended.out + ended.err).partition("warning:")[2].partition("\n")[0]
 

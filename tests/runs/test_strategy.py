@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from zoofleet import Classify, Manifest, Recording, VideoTask
+from zoofleet._formats import Format
 from zoofleet._runs.cluster import Cluster
 from zoofleet._runs.destination import Destination
-from zoofleet._runs.formats import Format
 from zoofleet._runs.identity import RunIdentity
 from zoofleet._runs.sending import new_manifest_path
 from zoofleet._runs.strategy import Capabilities, Resume, Route, choose_strategy
@@ -22,7 +22,7 @@ RESUMING = {
     "A remote manifest with `--skip-done` of another output": {"inputs": BUCKET, "skip_done": ["other"]},
     "`--one-recording`": {"inputs": ["a.mp4"], "joined": True},
 }
-WORDS = {Resume.SKIP: "Skips", Resume.FOLLOW: "Follows"}
+WORDS = {Resume.SKIP: "Keeps the finished results", Resume.FOLLOW: "Reconnects to its job"}
 
 
 @pytest.fixture(autouse=True)
@@ -47,12 +47,11 @@ def strategy_of(inputs, out="out", form=None, *, is_local=True, joined=False, **
 
 
 def test_the_manual_has_the_table_of_the_strategy():
-    rows = []
+    lines = (Path(__file__).parents[2] / "docs/outputs.md").read_text().splitlines()
     for name, case in RESUMING.items():
         assert strategy_of(form=Format.DELTA, **case).resume is Resume.TABLE
         assert strategy_of(out="s3://bucket/out", **case).resume is Resume.NEVER
-        rows.append(f"| {name} | {WORDS[strategy_of(**case).resume]} |")
-    assert "\n".join(rows) in (Path(__file__).parents[2] / "docs/outputs.md").read_text()
+        assert any(line.startswith(f"| {name} | {WORDS[strategy_of(**case).resume]}") for line in lines), name
 
 
 def test_a_recording_is_uploaded_to_a_table_only_with_a_warning():

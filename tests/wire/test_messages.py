@@ -80,7 +80,12 @@ def test_every_kind_of_task_and_every_encoding_of_the_contract_can_be_asked_for(
     for kind, cls in tasks.TASK_CLASSES.items():
         assert set(tasks.option_names(cls)) == set(getattr(vision_pb2.Task(), kind.field).DESCRIPTOR.fields_by_name)
     assert {kind.name for kind in models_command._Kind} == {kind.name for kind in TaskName}
-    assert {name.name for name in submit_command.Format} == {each.name for each in OutputFormat} | {"CSV"}
+    assert {name.name for name in submit_command.Format} == {each.name for each in OutputFormat} | {
+        "CSV",
+        "YOLO",
+        "COCO_DATASET",
+        "LABEL_MAPS",
+    }
     for ours, theirs in ((MaskEncoding, vision_pb2.MaskEncoding), (FlowEncoding, vision_pb2.FlowEncoding)):
         assert {member.value for member in ours} == set(theirs.values()) - {0}
 

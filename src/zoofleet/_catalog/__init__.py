@@ -302,6 +302,11 @@ def categories(model: ModelName) -> tuple[str, ...]:
     return category_lists()[name] if name else ()
 
 
+def is_object(label: int, name: str) -> bool:
+    """Return whether a detector's class is neither the background nor the `N/A` placeholder for an unused COCO ID."""
+    return name not in ("__background__", "N/A") and (label > 0 or name != "background")
+
+
 def _similar_builders(text: str) -> list[str]:
     """Return up to three builder names that contain `text`, ignoring case and punctuation, or else the closest ones."""
 

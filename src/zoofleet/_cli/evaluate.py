@@ -13,8 +13,10 @@ from zoofleet._cli.connection import cluster_of, model_names
 from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._cli.weights import resolved
+from zoofleet._portable import path_of
 from zoofleet._terminal.console import Bar, counted, escape, printable, progress, stderr, stdout, table
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet._wire.locations import is_uri
 from zoofleet._wire.task_options import TASK_OPTIONS
 from zoofleet.errors import InvalidArgumentError
 
@@ -38,11 +40,10 @@ def evaluate(
         ),
     ],
     images: Annotated[
-        Path,
+        str,
         typer.Argument(
-            callback=local_path,
             metavar="IMAGES",
-            help="A folder of images or clips, a dataset's root, or labeled shards.",
+            help="A folder of images or clips, a dataset's root, or a labeled list or shards.",
         ),
     ],
     annotations: Annotated[
@@ -50,7 +51,8 @@ def evaluate(
         typer.Option(
             callback=local_path,
             metavar="PATH",
-            help="A COCO JSON file, or a folder of YOLO or Pascal VOC files, label maps or flows.",
+            help="A COCO JSON file, or a folder of YOLO or Pascal VOC files, label maps or flows. "
+            "For a classifier, a list of labels.",
             rich_help_panel=_DATASET,
         ),
     ] = None,
@@ -87,12 +89,12 @@ def evaluate(
         str | None,
         typer.Option(
             metavar="NAME",
-            help="Parquet column or tar member suffix of the labels. By default, label or cls.",
+            help="Column or tar member suffix of the labels. By default, label or cls.",
             rich_help_panel=_DATASET,
         ),
     ] = None,
     image_column: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Parquet column of the images.", rich_help_panel=_DATASET)
+        str | None, typer.Option(metavar="NAME", help="Column of the images.", rich_help_panel=_DATASET)
     ] = None,
     member_suffix: Annotated[
         str | None,
@@ -121,7 +123,8 @@ def evaluate(
 ) -> None:
     """Measure the accuracy of a model on annotated images or clips.
 
-    For classification, IMAGES has a subfolder for each class, or names shards.
+    For classification, IMAGES has a subfolder for each class, or names shards or a
+    list such as labels.csv with the columns path and label.
     Accuracy and average precision range from 0 to 1. End-point errors are in pixels.
 
     The exit code is 1 if some items failed; the metrics exclude them.
@@ -149,7 +152,7 @@ def evaluate(
     try:
         dataset = open_dataset(
             name,
-            images,
+            images if is_uri(path_of(images)) else local_path(Path(images)),
             annotations,
             limit=limit,
             split=split,

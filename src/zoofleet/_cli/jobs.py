@@ -11,11 +11,13 @@ from typing import Annotated, Literal, TypeAlias
 
 import typer
 
+from zoofleet._cli.connection import cluster_of
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.listing import AsJson, print_json, print_list
 from zoofleet._cli.options import (
     Address,
     JobName,
+    LocalFormat,
     Verbose,
     deadline_at,
     given_flags,
@@ -25,8 +27,8 @@ from zoofleet._cli.options import (
     warn_unused,
 )
 from zoofleet._cli.signals import interrupted_by_signals
+from zoofleet._formats import Format
 from zoofleet._runs.cluster import connect
-from zoofleet._runs.formats import Format
 from zoofleet._runs.interrupts import interruptible
 from zoofleet._terminal.console import (
     Bar,
@@ -132,8 +134,11 @@ def results(
         ),
     ] = None,
     output_format: Annotated[
-        Literal["jsonl", "csv", "parquet", "coco"] | None,
-        typer.Option(help="The format to print, or to write into a folder. coco needs a job."),
+        LocalFormat | None,
+        typer.Option(
+            help="The format to print, or to write into a folder. yolo, coco-dataset and label-maps write a "
+            "training dataset. coco needs a job."
+        ),
     ] = None,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Wait for further results until the job has finished.")
@@ -152,10 +157,11 @@ def results(
 
     The results of a job with --skip-done are merged into those in --out. Those
     of any other job replace them. An output needs no cluster. Its label maps
-    and flows are not copied.
+    and flows are not copied, except into a dataset.
 
     The exit code is 1 if any item failed or the job ended early.
     """
+    from zoofleet._runs.datasets.stored import export_dataset
     from zoofleet._runs.destination import Destination
     from zoofleet._runs.exporting import export_output, print_job, save_job
 
@@ -165,6 +171,8 @@ def results(
         form = (destination.copy if destination else form) or Format.JSONL
         if (job := _job_named(context, name)) is None:
             warn_unused(context, "on an output", "follow", "annotate", "annotate_limit")
+            if destination is not None and destination.dataset:
+                raise typer.Exit(export_dataset(name, destination.folder, form, cluster_of(context)).exit_code)
             raise typer.Exit(export_output(name, form, destination).exit_code)
         with connect(address) as client, interrupted_by_signals():
             if destination is None:

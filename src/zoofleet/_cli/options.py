@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Annotated, Any, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias
 
 import typer
 
 from zoofleet._cli.durations import without_ago
+from zoofleet._formats import Place, format_names
 from zoofleet._runs.cluster import Cluster, connect
 from zoofleet._terminal.console import VERBOSE_VARIABLE, warn
 from zoofleet._wire.address import ADDRESS_VARIABLE
@@ -30,6 +31,13 @@ def _given_or_running(context: typer.Context, address: str) -> str:
     cluster.use_existing()
     return cluster.reach()
 
+
+if TYPE_CHECKING:
+    LocalFormat: TypeAlias = str
+    CameraFormat: TypeAlias = str
+else:  # Typer takes an option's choices from its `Literal`
+    LocalFormat = Literal[format_names(Place.FOLDER | Place.DATASET)]
+    CameraFormat = Literal[format_names(Place.CAMERA)]
 
 Address: TypeAlias = Annotated[
     str,

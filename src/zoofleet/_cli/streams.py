@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from datetime import timedelta
-from enum import Enum
 from functools import cache
 from itertools import islice
 from pathlib import Path
@@ -39,11 +38,6 @@ Force: TypeAlias = Annotated[
 _MAX_SECONDS: Final = 1e9
 
 
-class _Format(Enum):
-    JSONL = "jsonl"
-    PARQUET = "parquet"
-
-
 def _timedelta(seconds: float | None) -> timedelta | None:
     return None if seconds is None else timedelta(seconds=seconds)
 
@@ -76,7 +70,9 @@ def add(
     output_uri: Annotated[
         str, typer.Option(metavar="URI", help="Write records to this folder, under the scheduler's --output-prefix.")
     ] = "",
-    output_format: Annotated[_Format | None, typer.Option(help="Format of the files. jsonl by default.")] = None,
+    output_format: Annotated[
+        shared.CameraFormat | None, typer.Option(help="Format of the files. jsonl by default.")
+    ] = None,
     roll_interval: Annotated[
         float | None, duration_option(maximum=_MAX_SECONDS, help="Time per file. 5m by default.")
     ] = None,
@@ -117,7 +113,7 @@ def add(
         shared.warn_unused(context, "without --pictures", "picture_retention")
     output = None
     if output_uri:
-        output_as = OutputFormat[(output_format or _Format.JSONL).name]
+        output_as = OutputFormat[(output_format or "jsonl").upper()]
         output = StreamOutput(to_uri(output_uri), output_as, _timedelta(roll_interval))
     elif output_format or roll_interval is not None:
         raise typer.BadParameter("--output-format and --roll-interval require --output-uri")

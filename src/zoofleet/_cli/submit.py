@@ -13,7 +13,7 @@ from zoofleet._cli.options import Address, Models, Pool, Verbose, deadline_at, g
 from zoofleet._cli.recordings import recording_of
 from zoofleet._cli.signals import interrupted_by_signals
 from zoofleet._cli.tasks import given_of, in_videos, takes_task_options, tasks_of
-from zoofleet._runs.formats import Format
+from zoofleet._formats import Format
 from zoofleet._runs.identity import RunIdentity, digest
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
@@ -121,7 +121,8 @@ def submit(
         typer.Option(
             help="In a folder, csv, parquet and coco are written beside results.jsonl. csv has a row per class or "
             "object, and needs a local folder. coco needs a single detection model. delta is a Delta Lake table that "
-            "each run updates with what is new, changed or failed."
+            "each run updates with what is new, changed or failed. yolo, coco-dataset and label-maps write a training "
+            "dataset of the images and their labels."
         ),
     ] = Format.JSONL,
     prune: Annotated[
@@ -135,7 +136,7 @@ def submit(
         typer.Option(
             "--annotate/--no-annotate",
             help="Draw the results on images and videos. By default, on images only, and not with --embed or "
-            "if --out is a file.",
+            "for a single file or a dataset.",
         ),
     ] = None,
     annotate_limit: Annotated[
@@ -225,6 +226,7 @@ def submit(
     cluster.start_early()
     from zoofleet import Manifest
     from zoofleet._runs.destination import Destination
+    from zoofleet._runs.input_order import order_of
     from zoofleet._runs.inputs import manifest_among, manifest_uri
     from zoofleet._runs.running import run
     from zoofleet._runs.submission import Request
@@ -260,6 +262,7 @@ def submit(
             max_error_share=max_error_share,
             retries=retries,
             detach=detach,
+            match=order_of(listed or paths or ()),
         )
         _warn_of_unused_options(context, request)
         report = run(cluster, request)

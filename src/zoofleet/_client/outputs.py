@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import datetime, tzinfo
 from functools import cache
 from importlib.util import find_spec
@@ -12,8 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Literal, TypeVar, overload
 
 from zoofleet._client.incomplete import collected_warnings, warn_incomplete
+from zoofleet._formats import Format, Place
 from zoofleet._outputs.delta.log_copy import Lister, Opener
-from zoofleet._outputs.updates.earlier_outputs import folder_of_file
+from zoofleet._outputs.input_rows import has_rows, read_rows
+from zoofleet._outputs.row_order import SortedResults
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE, folder_of_file
 from zoofleet._portable import path_of, slashed
 from zoofleet._tracking.calendars import Calendar
 from zoofleet._tracking.elapsed_counts import FLAW_KEYS, ElapsedCounts
@@ -24,7 +28,13 @@ from zoofleet._tracking.stored_tracks import KEYS, StoredTracks
 from zoofleet._values.arguments import require
 from zoofleet._values.count_history import CountHistory, Per
 from zoofleet._wire import time_zones
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
+from zoofleet.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+    ZoofleetError,
+)
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -59,27 +69,34 @@ NO_TRACKS: Final = "no video was analyzed with tracking; pass --track, or a Vide
 
 @overload
 def read_output(
-    uri: str | os.PathLike[str], *, columns: Sequence[str] | None = None, as_pandas: Literal[False] = False
+    uri: str | os.PathLike[str],
+    *,
+    columns: Sequence[str] | None = None,
+    as_pandas: Literal[False] = False,
+    flat: bool = False,
 ) -> pa.Table: ...
 @overload
 def read_output(
-    uri: str | os.PathLike[str], *, columns: Sequence[str] | None = None, as_pandas: Literal[True]
+    uri: str | os.PathLike[str], *, columns: Sequence[str] | None = None, as_pandas: Literal[True], flat: bool = False
 ) -> pd.DataFrame: ...
 def read_output(
-    uri: str | os.PathLike[str], *, columns: Sequence[str] | None = None, as_pandas: bool = False
+    uri: str | os.PathLike[str], *, columns: Sequence[str] | None = None, as_pandas: bool = False, flat: bool = False
 ) -> pa.Table | pd.DataFrame:
     """Read an output into memory, with one row per item and model, or per frame and model.
 
     Every format gives the columns of a Parquet output, followed by any others that it has. An output without results
     gives a table without rows. If the run that writes the output ended early or has not finished, this issues an
-    `IncompleteWarning` and returns the rows so far.
+    `IncompleteWarning` and returns the rows so far. A run's local output is in the order of its inputs.
 
     Args:
         uri: the path or URI (`file:`, `s3:`, `gs:`, `az:`) of a job's output in any format, a run's `--out`,
-            a camera stream's output, or a single `.jsonl` or `.parquet` file of results. Buckets are read with the
-            credentials of this process.
+            a camera stream's output, or a single file of results. Buckets are read with the credentials of this
+            process.
         columns: the columns to read. None for all.
         as_pandas: return a `pandas.DataFrame` instead of a `pyarrow.Table`.
+        flat: return the table of a CSV file, with a row per class or object. A CSV file is then read itself, with any
+            edits, and your own columns in it are text. Without `flat`, its full results are read from the folder
+            `FILE-files`, with a warning. A CSV file that has no such folder is always read itself.
 
     Raises:
         NotFoundError: there is no output, or one of its parts is missing.
@@ -91,8 +108,54 @@ def read_output(
         require_pandas()
     if isinstance(columns, str) or (columns is not None and not columns):
         raise InvalidArgumentError(f"columns is {columns!r}; accepted: a list of one or more names, or None")
-    table = with_reader(uri, columns, lambda reader, name: reader.file(name) if name else reader.folder())
+    require("uri", uri, str, os.PathLike)
+    path = Path(path_of(os.fspath(uri))).expanduser()
+    is_csv = Format.of_file(path.name) is Format.CSV and os.path.isfile(path)  # noqa: PTH113 - never raises
+    if flat or (is_csv and not folder_of_file(path).is_dir()):
+        table = _flat_table(uri, path if is_csv else None, columns)
+    else:
+        table = with_reader(
+            uri, columns, lambda reader, name: reader.file(name) if name else reader.folder(), as_table=True
+        )
+        if is_csv and columns is None:
+            warnings.warn(
+                f"read_output returned the full results behind {path.name}, with a row per item and model; for the "
+                f"table in that file, pass flat=True, and to avoid this warning, read {folder_of_file(path)}",
+                stacklevel=2,
+            )
     return _to_pandas(table) if as_pandas else table
+
+
+def _flat_table(uri: str | os.PathLike[str], csv_file: Path | None, columns: Sequence[str] | None) -> pa.Table:
+    """Return the table in `csv_file`, or if that is None, the same table for the output at `uri`."""
+    _require_pyarrow()
+    import pyarrow as pa
+
+    from zoofleet._outputs.csv_copy import read_columns
+    from zoofleet._outputs.flat_table import FlatTable
+    from zoofleet._outputs.table_records import table_records
+
+    def flatten(reader: OutputReader, name: str) -> dict[str, list[Any]]:
+        whole = reader.file(name) if name else reader.folder()
+        table = FlatTable(lambda: table_records(whole))
+        rows = list(table.rows())
+        return {column: [row[place] for row in rows] for place, column in enumerate(table.header)}
+
+    try:
+        values = with_reader(uri, None, flatten, as_table=True) if csv_file is None else read_columns(csv_file)
+        if missing := [name for name in columns or () if name not in values]:
+            raise ValueError(f"it has no column {missing[0]!r}")
+        return pa.table({name: values[name] for name in columns or values})
+    except ZoofleetError:
+        raise
+    except (ValueError, TypeError, OSError) as error:
+        kind = PermissionDeniedError if isinstance(error, PermissionError) else InvalidArgumentError
+        raise kind(f"cannot read the output {os.fspath(uri)!r}: {error}") from None
+
+
+def _require_pyarrow() -> None:
+    if find_spec("pyarrow") is None:
+        raise FailedPreconditionError("reading an output requires pyarrow: run pip install '.[parquet]' in a clone")
 
 
 def read_counts(
@@ -244,14 +307,18 @@ def warn_of_repeats(names: Sequence[str]) -> None:
 
 
 def with_reader(
-    uri: str | os.PathLike[str], columns: Sequence[str] | None, read: Callable[[OutputReader, str], _T]
+    uri: str | os.PathLike[str],
+    columns: Sequence[str] | None,
+    read: Callable[[OutputReader, str], _T],
+    *,
+    as_table: bool = False,
 ) -> _T:
     """Open an output and return `read(reader, name)`, then issue the reader's warnings.
 
     The reader is for the output's folder. `name` is the file's name if the output is a single file, or else empty.
+    With `as_table`, a run's local folder has a result for each row of the run's input, as its copies do.
     """
-    if find_spec("pyarrow") is None:
-        raise FailedPreconditionError("reading an output requires pyarrow: run pip install '.[parquet]' in a clone")
+    _require_pyarrow()
     from zoofleet._outputs.output_tables import OutputReader
 
     require("uri", uri, str, os.PathLike)
@@ -261,10 +328,12 @@ def with_reader(
     files, location = _in_bucket if "://" in location else _on_disk, location.rstrip("/") or "/"
     try:
         try:
-            found = read(reader := OutputReader(*files(location), columns), "")
+            reader = OutputReader(*files(location), columns)
+            with _in_input_order(reader, location) if as_table and files is _on_disk else nullcontext():
+                found = read(reader, "")
         except NotFoundError:
             folder, name = os.path.split(location)
-            if not name.endswith((".jsonl", ".parquet")):
+            if (form := Format.of_file(name)) is None or Place.CLUSTER not in form.places:
                 raise
             found = read(reader := OutputReader(*files(folder), columns), name)
     except (NotFoundError, InvalidArgumentError, FailedPreconditionError, PermissionDeniedError) as error:
@@ -279,6 +348,17 @@ def with_reader(
     for reason in sorted(reader.incomplete):
         warn_incomplete(f"the output {os.fspath(uri)!r} is incomplete: {reason}")
     return found
+
+
+@contextmanager
+def _in_input_order(reader: OutputReader, location: str) -> Iterator[None]:
+    folder = Path(location).expanduser()
+    with ExitStack() as stack:
+        with suppress(OSError, ValueError):  # the reader reports a missing or damaged file
+            if has_rows(folder):
+                results = stack.enter_context(SortedResults(folder / RESULTS_FILE, read_rows(folder)))
+                reader.use_input_order(results.lines)
+        yield
 
 
 def _to_pandas(table: pa.Table) -> pd.DataFrame:

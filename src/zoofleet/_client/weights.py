@@ -214,6 +214,12 @@ class WeightsCalls(Connection):
             FailedPreconditionError: the cluster has no blob store, or no worker joined in time.
             UnavailableError: the server cannot be reached, or the download failed.
         """
+        if not isinstance(source, str | os.PathLike):
+            raise InvalidArgumentError(
+                f"source is of type {type(source).__name__}; accepted: a path or URI. Save a PyTorch module first, as "
+                "with torch.save(module.state_dict(), 'weights.pth')",
+                "source",
+            )
         report = on_progress or (lambda *_: None)
         given = preprocessing or Preprocessing()
         spec = models_pb2.WeightsSpec(

@@ -28,6 +28,10 @@ _OTHER_SIGMA: Final = 0.05
 keypoints, COCO measured the disagreement between annotators: from 0.025 (eyes) to 0.107 (hips) of the object's scale
 (cocodataset.org, keypoint evaluation). Other datasets have no such measurements, so this is a value in between."""
 
+_SHARE_OF_BOX: Final = 0.53
+"""The fraction of its box that an object is assumed to cover. OKS needs the object's area, which YOLO labels lack.
+Ultralytics uses the same factor."""
+
 
 def require_pycocotools() -> None:
     """Check that average precision can be computed.
@@ -192,6 +196,9 @@ class AveragePrecision:
             copy |= {"bbox": in_pixels(row["bbox"]), "area": row["area"] * height * width}
             if "segmentation" in row:
                 copy["segmentation"] = list(map(in_pixels, row["segmentation"]))
+            if iou_type == "keypoints":
+                points = np.reshape(copy["keypoints"], (-1, 3)) * (width, height, 1)
+                copy |= {"keypoints": points.ravel().tolist(), "area": copy["area"] * _SHARE_OF_BOX}
         return copy
 
     def _index(self, rows: list[dict[str, Any]]) -> Any:

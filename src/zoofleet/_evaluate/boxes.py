@@ -72,7 +72,9 @@ def read_boxes(
         is_pose = any(_is_yaml(path) and re.search(r"(?m)^kpt_shape *:", read_text(path)) for path in sources)
         labels = [file for file in files if file not in sources]
         names, name_notes = _names(sources)
-        truth = read_yolo(labels, root, images, names, is_pose=is_pose)
+        truth = read_yolo(
+            labels, root, images, names, is_pose=is_pose, keypoint_count=len(spec_of(model).keypoint_names)
+        )
         truth = replace(truth, notes=(*name_notes, *_other_names(farther, names), *truth.notes))
         files = files + sources
         if sources:
@@ -210,6 +212,7 @@ def _match(
         if label is not None:
             category_ids.setdefault(label, row.category_id)
     unknown = [row.name for row in truth.categories if row.name in ids and row.name not in found.labels]
+    unknown = [name for name in unknown if ids[name] in annotated or not re.fullmatch(r"N/A( \(\d+\))?", name)]
     if not category_ids:
         raise InvalidArgumentError(
             f"no category of {source} matches a category of {model}: {listed(unknown)}; the model has "

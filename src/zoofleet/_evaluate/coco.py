@@ -72,7 +72,7 @@ class CocoFile:
         annotations: rows for pycocotools: `id` from 1, `image_id`, `category_id`, `bbox` (x, y, width, height in
             pixels), `area`, `iscrowd`, and, if the file has them, `segmentation`, or `keypoints` and `num_keypoints`.
         notes: sentences about parts of the file that are not evaluated.
-        is_relative: whether boxes, areas and polygons are fractions of their image instead of pixels.
+        is_relative: whether boxes, areas, polygons and keypoints are fractions of their image instead of pixels.
     """
 
     images: tuple[CocoImage, ...]

@@ -10,10 +10,11 @@ from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from zoofleet._catalog import ModelName, is_pinned
 from zoofleet._client.client import Client, only_open_client
+from zoofleet._client.data_frames import is_table
 from zoofleet._client.items import item_ids
 from zoofleet._evaluate import boxes
 from zoofleet._evaluate.average_precision import AveragePrecision, require_pycocotools
@@ -23,11 +24,13 @@ from zoofleet._evaluate.coco import find_images
 from zoofleet._evaluate.details import Shard
 from zoofleet._evaluate.files import by_stem, files_with, listed, media_files, only, stem_in
 from zoofleet._evaluate.flow_files import require_png_reader
-from zoofleet._evaluate.label_maps import find_class_lists, has_label_maps, pair_label_maps
+from zoofleet._evaluate.label_maps import find_class_lists, find_label_maps, has_label_maps
+from zoofleet._evaluate.lists import list_among, read_labeled_list
 from zoofleet._evaluate.matching import ClassOrder, categories_of, finder, match_classifier
 from zoofleet._evaluate.metrics import EndPointError, MeanIou, Metric, Sample, TopK
-from zoofleet._evaluate.shards import find_shards, read_labeled
-from zoofleet._evaluate.splits import Split, find_split, select
+from zoofleet._evaluate.pixel_classes import LABEL_MAP_SUFFIXES
+from zoofleet._evaluate.shards import LabeledItems, find_shards, read_labeled
+from zoofleet._evaluate.splits import ALL, Split, find_split, select
 from zoofleet._media.discovery import FileKind, discover, frame_pairs, is_hidden
 from zoofleet._values.model_sources import ModelSource, is_source
 from zoofleet._values.tasks import Classify, ClassifyClip, Detect, EstimateFlow, Segment, Task, text_of
@@ -36,9 +39,14 @@ from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.sources import uri_name
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, UnknownModelError
 
+if TYPE_CHECKING:
+    import pandas as pd
+
 __all__ = ["Dataset", "open_dataset"]
 
 _Choice = TypeVar("_Choice", bound=StrEnum)
+
+_LIST_OPTIONS: Final = ("class_order", "label_column", "image_column")
 
 _FRAME_SUFFIXES: Final = (".ppm",)
 """Extra image suffixes for optical flow. FlyingChairs has PPM files, which servers cannot read, so they are sent as
@@ -107,8 +115,8 @@ class _Contents:
 
 def open_dataset(
     model: ModelSource | ModelName | CustomWeights,
-    images: str | os.PathLike[str],
-    annotations: str | os.PathLike[str] | None = None,
+    images: str | os.PathLike[str] | pd.DataFrame,
+    annotations: str | os.PathLike[str] | pd.DataFrame | None = None,
     *,
     limit: int | None = None,
     class_order: ClassOrder | str | None = None,
@@ -127,16 +135,17 @@ def open_dataset(
         model: a name such as `resnet50@IMAGENET1K_V2`, a model's file or folder, `hf://OWNER/REPO`, or custom weights
             from `Client.get_weights`.
         images: the folder of images or clips, or a dataset's root or `data.yaml`. For classification, it has a folder
-            per class, or is a labeled tar or Parquet shard, a pattern of shards or a folder of them.
+            per class, or is a labeled tar or Parquet shard, a pattern of shards or a folder of them. It may also be a
+            list file or a DataFrame, as for `submit`, with a column of labels.
         annotations: for detection, a COCO JSON file, or a folder of YOLO or Pascal VOC files. For segmentation, a
-            folder of label maps. For optical flow, a folder of flows. None for classification, or to find them under a
-            dataset's root.
+            folder of label maps. For optical flow, a folder of flows. For classification, a list or DataFrame
+            of the files in `images`. None to find them under a dataset's root.
         limit: number of items to measure, evenly spread over the dataset. None for all.
         class_order: how classes are matched to the model's: `name`, `text`, `number` or `index`. None to infer it.
         annotation_format: `coco`, `yolo` or `voc`, for a folder that has several.
         categories: a file with the class names of YOLO labels or label maps. None to look for one near them.
-        label_column: the Parquet column or tar member suffix of the labels. None to detect it.
-        image_column: the Parquet column of the images. None to detect it.
+        label_column: the column or tar member suffix of the labels. None to detect it.
+        image_column: the column of the images. None to detect it.
         member_suffix: the suffix of the tar members that are the images. None if each sample has one image.
         split: the split to measure, such as `test`, or `all`. None for the validation split, if the dataset has one.
         client: a client of the cluster, to add a model that is given as a file or to look up custom weights by name.
@@ -144,29 +153,39 @@ def open_dataset(
         **options: options of the model's task, such as `precision` or `num_flow_updates`. None leaves one unset.
 
     Raises:
-        InvalidArgumentError: the annotations are malformed, missing, ambiguous or given for a classifier, they do not
-            fit the images or the model, or an option does not apply.
+        InvalidArgumentError: the annotations are malformed, missing or ambiguous, they do not fit the
+            images or the model, or an option does not apply.
         MediaNotFoundError: a folder does not exist.
         InvalidMediaError: a folder holds no files of the right kind.
         FailedPreconditionError: a library of the extra `evaluate` is not installed.
         UnknownModelError, UnknownWeightsError: there is no such model or weight set.
     """
+    for argument, value in (("images", images), ("annotations", annotations)):
+        if not (value is None or isinstance(value, str | os.PathLike) or is_table(value)):
+            raise InvalidArgumentError(
+                f"{argument} is a {type(value).__name__}; accepted: a path, or a table such as "
+                "pandas.DataFrame({'path': paths, 'label': labels})",
+                argument,
+            )
     name = _model_name(model, client)
     if (form := _DATASET_FORMATS.get(kind_of(name))) is None:
         raise InvalidArgumentError(f"{name} cannot be evaluated, because its results have no metric")
-    images, source = Path(images), None if annotations is None else Path(annotations)
+    table, folder = list_among(images, annotations) if form.shards_of else (None, None)
+    if is_table(images) and table is None:
+        raise InvalidArgumentError(f"{name} is not a classifier, so images must be a folder, not a table", "images")
+    images = Path("DataFrame" if is_table(images) else uri_name(os.fspath(images)))
+    source = None if annotations is None else Path("DataFrame" if is_table(annotations) else annotations)
     if limit is not None and limit < 1:
         raise InvalidArgumentError(f"limit is {limit}; accepted: 1 or more")
-    if form.annotations is None and source is not None:
-        raise InvalidArgumentError(f"{name} is a classifier: its labels come from folder names, not from {source}")
-    shards, part = find_shards(images, form.shards_of, split) if form.shards_of else ([], Split(images, None))
-    if shards:
-        shard_options = ("class_order", "label_column", "image_column", "member_suffix")
-        form = replace(form, read=partial(_read_shards, shards, form.shards_of), options=shard_options)
-    elif images.is_dir() or (form.names_files and images.suffix.lower() in (".yaml", ".yml")):
-        part = find_split(images, source, split, kind_of(name))
+    if table is None:
+        form, part = _located(form, name, images, source, split)
+    elif split not in (None, ALL):
+        raise InvalidArgumentError(
+            f"split is {split!r}, but a list has no splits; pass a list of that split's rows", "split"
+        )
     else:
-        raise InvalidArgumentError(f"{str(images)!r} is not a folder, a data.yaml, or a shard for a classifier")
+        form = replace(form, read=partial(_read_list, table, folder), options=_LIST_OPTIONS)
+        part = Split(images, source)
     images, source = part.images, part.annotations
     if source is None and kind_of(name) is TaskKind.SEGMENT and has_label_maps(images):
         source = images
@@ -197,6 +216,23 @@ def open_dataset(
     task = replace(task, **options)
     dataset = Dataset(task, images, source, samples, found.new_metric, notes, found.class_matching, split, part.found)
     return replace(dataset, model_name=given_name(model) if name.is_custom else "")
+
+
+def _located(
+    form: _DatasetFormat, name: ModelName, images: Path, source: Path | None, split: str | None
+) -> tuple[_DatasetFormat, Split]:
+    """Return how to read a dataset of folders or shards, and the split to evaluate."""
+    if form.annotations is None and source is not None:
+        raise InvalidArgumentError(
+            f"{name} is a classifier: its labels come from folder names or a list such as labels.csv, not from {source}"
+        )
+    shards, part = find_shards(images, form.shards_of, split) if form.shards_of else ([], Split(images, None))
+    if shards:
+        options = (*_LIST_OPTIONS, "member_suffix")
+        return replace(form, read=partial(_read_shards, shards, form.shards_of), options=options), part
+    if images.is_dir() or (form.names_files and images.suffix.lower() in (".yaml", ".yml")):
+        return form, find_split(images, source, split, kind_of(name))
+    raise InvalidArgumentError(f"{str(images)!r} is not a folder, a data.yaml, or a list or shard for a classifier")
 
 
 def given_name(model: ModelSource | ModelName | CustomWeights) -> str:
@@ -244,7 +280,9 @@ def _skipped(images: Path, files: Iterable[Path], samples: Iterable[Sample]) -> 
 
 def _annotation_files(folder: Path, *suffixes: str) -> list[Path]:
     if not folder.is_dir():
-        raise InvalidArgumentError(f"{str(folder)!r} is not a folder")
+        raise InvalidArgumentError(
+            f"{str(folder)!r} is not a folder; accepted: a folder of {' or '.join(suffixes[:2])} files"
+        )
     if files := files_with(folder, *suffixes):
         return files
     raise InvalidMediaError(f"no {' or '.join(suffixes)} files found in {str(folder)!r}")
@@ -278,7 +316,9 @@ def _read_categories(request: _Request, *, kind: FileKind) -> _Contents:
     model, images = request.model, request.images
     folders = sorted(path for path in images.iterdir() if path.is_dir() and not is_hidden(f"/{path.name}/"))
     if not folders:
-        raise InvalidArgumentError(f"{images} has no folders; expected one per category")
+        raise InvalidArgumentError(
+            f"{images} has no folders; expected one per category, or a list of labels as --annotations"
+        )
     matchings = match_classifier(model, "folders", images, [folder.name for folder in folders], request.class_order)
     found = [(path, matchings[0].labels[folder.name]) for folder in folders for path in media_files(folder, kind)]
     samples = _samples(images, [path for path, _ in found], [truth for _, truth in found])
@@ -287,7 +327,16 @@ def _read_categories(request: _Request, *, kind: FileKind) -> _Contents:
 
 def _read_shards(paths: Sequence[Path], kind: FileKind | None, request: _Request) -> _Contents:
     options = (request.image_column or "", request.member_suffix or "", kind is FileKind.VIDEO)
-    found = read_labeled([Shard(path, *options) for path in paths], request.label_column)
+    return _classified(request, read_labeled([Shard(path, *options) for path in paths], request.label_column), paths)
+
+
+def _read_list(table: Any, folder: Path | None, request: _Request) -> _Contents:
+    found = read_labeled_list(table, folder, request.label_column, request.image_column)
+    return _classified(request, found, [request.annotations])
+
+
+def _classified(request: _Request, found: LabeledItems, paths: Sequence[Path]) -> _Contents:
+    """Match the classes of shards or a list to the model's. `paths` are the files that were read."""
     categories = categories_of(request.model)
     classes = list(dict.fromkeys(name for *_, name in found.items if name is not None))
     find = finder(categories)
@@ -327,7 +376,7 @@ def _read_boxes(request: _Request) -> _Contents:
 
 def _read_label_maps(request: _Request) -> _Contents:
     images, annotations, order = request.images, request.annotations, request.class_order
-    pairs = pair_label_maps(images, annotations, _annotation_files(annotations, ".png"))
+    pairs = find_label_maps(images, annotations, _annotation_files(annotations, *LABEL_MAP_SUFFIXES))
     label_maps = list(pairs)
     given = request.categories
     lists = [read_class_list(given)] if given else find_class_lists(annotations, label_maps, order)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
+from zoofleet._client.items import Uri
 from zoofleet._values.results import Float32, UInt8
 
 __all__ = ["WORST_COUNT", "Box", "Flows", "LabelMaps", "Media", "Mistake", "Shard", "ShardImage", "WorstItems"]
@@ -32,7 +33,7 @@ class ShardImage:
     size: int
 
 
-Media: TypeAlias = Path | tuple[Path, Path] | ShardImage
+Media: TypeAlias = Path | tuple[Path, Path] | ShardImage | Uri
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from zoofleet._evaluate.class_lists import ClassList, read_class_list
 from zoofleet._evaluate.files import by_stem, files_with, images_of, listed, only
 from zoofleet._evaluate.matching import ClassOrder
+from zoofleet._evaluate.pixel_classes import LABEL_MAP_SUFFIXES
 from zoofleet._evaluate.splits import LABEL_MAP_FOLDERS, SPLIT_NAME
+from zoofleet._kinds import ATTACHMENTS
+from zoofleet._outputs.json_lines import file_records
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
+from zoofleet._portable import path_of
 from zoofleet.errors import InvalidArgumentError
 
 _SUFFIX: Final = "_mask"
@@ -26,18 +32,50 @@ _CLASS_LISTS: Final = (
 
 def has_label_maps(images: Path) -> bool:
     """Return whether a folder of images also contains label maps named `*_mask.png`, as in Roboflow's exports."""
-    return any(path.stem.endswith(_SUFFIX) for path in files_with(images, ".png"))
+    return any(path.stem.endswith(_SUFFIX) for path in files_with(images, *LABEL_MAP_SUFFIXES))
 
 
-def pair_label_maps(images: Path, annotations: Path, pngs: Sequence[Path]) -> dict[Path, Path]:
+def find_label_maps(images: Path, annotations: Path, files: Sequence[Path]) -> dict[Path, Path]:
+    """Return {label map: image} for the image `files` under `annotations`. Raises as `pair_label_maps` does.
+
+    If there are PNG files, any other counts only if it belongs to an image without one, because it may be a preview.
+    """
+    if own := _of_output(images, annotations):
+        return own
+    pngs = [path for path in files if path.suffix.lower() == ".png"]
+    if images.resolve().is_relative_to(annotations.resolve()):  # most of the files are the images
+        masks = [path for path in files if path.stem.endswith(_SUFFIX)]
+        has_png_masks = not masks or any(path.suffix.lower() == ".png" for path in masks)
+        return pair_label_maps(images, annotations, pngs if pngs and has_png_masks else masks or files)
+    pairs = pair_label_maps(images, annotations, pngs or files)
+    if pngs and len(pngs) < len(files):
+        stems, paired = by_stem(images, files), set(pairs.values())
+        named = ((path, images_of(path, annotations, stems)) for path in files if path not in pairs)
+        pairs |= {path: only(found) for path, found in named if found and found[0] not in paired}
+    return pairs
+
+
+def _of_output(images: Path, annotations: Path) -> dict[Path, Path]:
+    """Return {label map: image} if `annotations` has the label maps of a run. Their results name the images."""
+    results, pairs = annotations.parent / RESULTS_FILE, {}
+    if annotations.name == ATTACHMENTS["label_map"] and results.is_file():
+        folder = images.resolve()
+        with suppress(ValueError):
+            for record in file_records(results):
+                if record.get("label_map") and (path := Path(path_of(record.get("source", "")))).is_relative_to(folder):
+                    pairs[annotations.parent / record["label_map"]] = images / path.relative_to(folder)
+    return pairs
+
+
+def pair_label_maps(images: Path, annotations: Path, maps: Sequence[Path]) -> dict[Path, Path]:
     """Return {label map: image}. For `x.jpg`, the map is `x.png`, `x.jpg.png` or `x_mask.png`.
 
     Raises:
         InvalidArgumentError: a label map has no image, or several.
     """
-    stems = by_stem(images, pngs)
-    found = {path: images_of(path, annotations, stems) for path in pngs}
-    if not all(found.values()) and (masks := [path for path in pngs if path.stem.endswith(_SUFFIX)]):
+    stems = by_stem(images, maps)
+    found = {path: images_of(path, annotations, stems) for path in maps}
+    if not all(found.values()) and (masks := [path for path in maps if path.stem.endswith(_SUFFIX)]):
         if annotations.resolve() == images.resolve():  # the other PNGs are images
             found, stems = {path: [] for path in masks}, by_stem(images, masks)
         for path in masks:

@@ -15,9 +15,6 @@ from zoofleet._catalog import ModelName
 from zoofleet._evaluate.files import listed
 from zoofleet.errors import InvalidArgumentError
 
-_NO_OBJECTS: Final = ("__background__", "N/A")
-"""Class names that stand for no object in a detector: the background, and the placeholder for unused COCO IDs."""
-
 _MIN_AGREEMENT: Final = 0.9
 """The minimum fraction of shared class names that must have the same index in the dataset and in the model. From this
 fraction up, the two count as the same class list, with some names spelled differently."""
@@ -80,8 +77,11 @@ def finder(categories: Sequence[str]) -> Callable[[str], int | None]:
     """Return a function that gives a name's index in `categories`, or None if the name is missing or ambiguous.
 
     The function tries the exact name first, and then ignores case and the difference between spaces and underscores.
+    A category that lists synonyms, such as `water ouzel, dipper`, is also found by one that no other category has.
     """
     exact, loose = (_unique(names) for names in (categories, list(map(normalized, categories))))
+    synonyms = [(each, index) for index, name in enumerate(categories) for each in {*map(normalized, name.split(","))}]
+    loose = {name: synonyms[place][1] for name, place in _unique([name for name, _ in synonyms]).items()} | dict(loose)
     return lambda name: exact[name] if name in exact else loose.get(normalized(name))
 
 
@@ -99,7 +99,7 @@ def distinct(categories: Sequence[str]) -> tuple[str, ...]:
 def object_labels(model: ModelName) -> list[int]:
     """Return a detector's label numbers, except the background and the `N/A` placeholders for unused COCO IDs."""
     names = categories_of(model)
-    return [label for label, name in enumerate(names) if name not in _NO_OBJECTS and (label or name != "background")]
+    return [label for label, name in enumerate(names) if _catalog.is_object(label, name)]
 
 
 def matched(

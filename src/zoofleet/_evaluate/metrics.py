@@ -17,7 +17,7 @@ from zoofleet._evaluate.details import Flows, LabelMaps, Media, Mistake, WorstIt
 from zoofleet._evaluate.files import listed
 from zoofleet._evaluate.flow_files import read_flow
 from zoofleet._evaluate.matching import ClassOrder, Matching, distinct
-from zoofleet._evaluate.pixel_classes import VOID, PixelClasses, merged_labels, read_label_map
+from zoofleet._evaluate.pixel_classes import VOID, PixelClasses, merged_labels, read_label_map, sharpened
 from zoofleet._values.results import Classification, Flow, Outcome, Segmentation, UInt8
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError
 
@@ -240,6 +240,7 @@ class MeanIou:
         self._binary_labels = np.append(self._labels[:VOID], self._labels[1])
         self._counts = np.zeros((256, 256), dtype=np.int64)  # (pixel value, predicted)
         self._has_indices = False
+        self._sharpened_count = 0
         self._worst, self._worst_binary = WorstItems(), WorstItems()
 
     def _table(self, classes: PixelClasses) -> UInt8:
@@ -247,13 +248,15 @@ class MeanIou:
         return self._merged[[classes.labels.get(value, VOID) for value in range(256)]]
 
     def add(self, sample: Sample, outcome: Outcome) -> None:
-        """Add a `Segmentation`. `sample.truth` is a label map file: a PNG of class indices or of listed colors.
+        """Add a `Segmentation`. `sample.truth` is a label map file: class indices, listed colors or a binary mask.
 
         Raises:
             InvalidMediaError: the label map cannot be read, has another size, or has values without a class.
         """
         predicted = self._merged[expect(outcome, Segmentation).label_map]
         values, is_colored = read_label_map(sample.file, self._classes.colors)
+        if (binary := sharpened(sample.file, values, self._classes)) is not None:
+            values = binary
         if values.shape != predicted.shape:
             raise InvalidMediaError(
                 f"{sample.file} has {values.shape[1]} x {values.shape[0]} pixels; "
@@ -268,6 +271,7 @@ class MeanIou:
                 f"{sample.file} has the label {min(unknown)}; accepted: {accepted}, and {VOID} for ignored pixels"
             )
         self._counts += counts
+        self._sharpened_count += binary is not None
         self._has_indices |= not is_colored and bool(values.any())
         self._rank(self._worst, sample, self._labels[values], predicted)
         if self._may_be_binary and not self._counts[1].any():
@@ -283,12 +287,14 @@ class MeanIou:
     def result(self) -> Scores:
         """Return `miou` and `pixel_acc`. Each category in the ground truth gets `iou` and its `count` of pixels."""
         values = set(np.flatnonzero(self._counts.any(axis=1)).tolist())
+        count = self._sharpened_count
+        notes = (f"Masks with shades of gray, which were split at 128 into 0 and {VOID}: {count}.",) if count else ()
         if self._may_be_binary and values - {0} == {VOID} and self._labels[1] != VOID:
             name = self._categories[self._labels[1]]
             note = f"The label maps hold only 0 and {VOID}, so {VOID} was read as {name}."
-            return replace(self._scores(self._binary_labels), notes=(note,)).with_mistakes(self._worst_binary)
+            return replace(self._scores(self._binary_labels), notes=(*notes, note)).with_mistakes(self._worst_binary)
         scores = self._scores(self._labels)
-        return replace(scores, notes=tuple(self._notes(values, scores))).with_mistakes(self._worst)
+        return replace(scores, notes=(*notes, *self._notes(values, scores))).with_mistakes(self._worst)
 
     def _scores(self, labels: UInt8) -> Scores:
         confusion = np.zeros_like(self._counts)  # (truth, predicted)

@@ -19,6 +19,12 @@ from zoofleet.errors import InvalidMediaError
 VOID: Final = 255
 """The label of pixels that do not count: PASCAL VOC's void label, which marks borders of objects."""
 
+LABEL_MAP_SUFFIXES: Final = (".png", ".tif", ".tiff", ".jpg", ".jpeg", ".bmp", ".gif")
+_FORMATS: Final = ("PNG", "TIFF", "JPEG", "BMP", "GIF")
+_WHITE_16: Final = 65535
+_MIN_SHADES: Final = 5
+"""The number of values between 0 and 255 from which a mask counts as smoothed. A trimap has one."""
+
 Color: TypeAlias = tuple[int, int, int]
 
 
@@ -55,7 +61,7 @@ def merged_labels(categories: Sequence[str]) -> UInt8:
 
 
 def read_label_map(path: Path, colors: Mapping[Color, int]) -> tuple[UInt8, bool]:
-    """Return a PNG's pixel values, (H, W), and whether they were looked up in `colors`.
+    """Return a label map's pixel values, (H, W), and whether they were looked up in `colors`.
 
     If `colors` has every color in the file, the values come from `colors` instead of from the palette indices, because
     PNG optimizers reorder palettes.
@@ -64,7 +70,9 @@ def read_label_map(path: Path, colors: Mapping[Color, int]) -> tuple[UInt8, bool
         InvalidMediaError: the file cannot be read, or holds neither class indices nor known colors.
     """
     try:
-        with Image.open(path, formats=("PNG",)) as image:
+        with Image.open(path, formats=_FORMATS) as image:
+            if is_lossy(path):
+                return np.asarray(image.convert("L")), False
             image.info.pop("transparency", None)
             unknown = None
             if colors and not image.mode.startswith("I"):
@@ -75,8 +83,10 @@ def read_label_map(path: Path, colors: Mapping[Color, int]) -> tuple[UInt8, bool
                 return np.asarray(image).astype(np.uint8, copy=False), False
             # OpenCV and NumPy users also save indices in three equal channels, or with 16 bits.
             values = np.atleast_3d(np.asarray(image))[..., : 1 if image.mode == "LA" else 3]
-            if values.max() <= VOID and (values == values[..., :1]).all():
-                return values[..., 0].astype(np.uint8), False
+            if np.isin(values, (0, _WHITE_16)).all():
+                values = values.clip(max=VOID)
+            if ((indices := values[..., :1].astype(np.uint8)) == values).all():
+                return indices[..., 0], False
     except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
         raise InvalidMediaError(f"cannot read the label map {path}: {error}") from None
     if unknown is not None:
@@ -85,9 +95,34 @@ def read_label_map(path: Path, colors: Mapping[Color, int]) -> tuple[UInt8, bool
             "save the label maps without smoothing"
         )
     raise InvalidMediaError(
-        f"{path} is a PNG of mode {image.mode} with colors or values above {VOID}; accepted: a palette or grayscale "
-        "PNG of class indices, or colors that --categories lists as name:R,G,B"
+        f"{path} is a {image.format} of mode {image.mode} with colors or values above {VOID}; accepted: a palette or "
+        "grayscale image of class indices, or colors that --categories lists as name:R,G,B"
     )
+
+
+def is_lossy(path: Path) -> bool:
+    """Return whether a label map is a JPEG file, whose compression changes pixel values."""
+    return path.suffix.lower() in (".jpg", ".jpeg")
+
+
+def sharpened(path: Path, values: UInt8, classes: PixelClasses) -> UInt8 | None:
+    """Return a binary mask that JPEG or resizing has smoothed as 0 and 255, or None if its values are exact.
+
+    Raises:
+        InvalidMediaError: it is a JPEG file, but not of a black and white mask for two classes.
+    """
+    present = np.flatnonzero(np.bincount(values.ravel(), minlength=256))
+    has_two_classes, is_bright = classes.labels.keys() <= {0, 1, VOID}, present[-1] > VOID // 2
+    if is_lossy(path) and not (has_two_classes and (is_bright or not present[-1])):
+        raise InvalidMediaError(
+            f"{path} is a JPEG file, whose compression changes class indices; accepted: a white object on black for a "
+            "model with two classes, or a PNG or TIFF file"
+        )
+    shades = present[(present > 0) & (present < VOID)]
+    is_smoothed = shades.size >= _MIN_SHADES and shades[0] <= VOID // 2 < shades[-1]
+    if has_two_classes and shades.size and (is_lossy(path) or is_smoothed):
+        return np.where(values > VOID // 2, VOID, 0).astype(np.uint8)
+    return None
 
 
 def _by_color(pixels: UInt8, colors: Mapping[Color, int]) -> tuple[UInt8, Color | None]:

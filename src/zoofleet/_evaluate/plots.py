@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from PIL import Image, ImageEnhance
 
+from zoofleet._client.items import Uri
 from zoofleet._evaluate.details import Box, Flows, LabelMaps, Media, Mistake
 from zoofleet._evaluate.evaluation import Evaluation
 from zoofleet._evaluate.pixel_classes import VOID
@@ -216,6 +217,8 @@ def _thumbnail(media: Media | None) -> Image.Image | str:
     """Return an item's image (the first of a pair, or a frame of a clip), or a message if it cannot be read."""
     if media is None:
         return "no image"
+    if isinstance(media, Uri):
+        return "not on this machine"
     first = media[0] if isinstance(media, tuple) else media
     try:
         data = first.read_bytes() if isinstance(first, Path) else next(contents([first]))[1]

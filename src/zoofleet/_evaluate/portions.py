@@ -8,7 +8,7 @@ from typing import Final
 
 from PIL import Image
 
-from zoofleet._client.items import Item, MediaSource
+from zoofleet._client.items import Item, MediaSource, Uri
 from zoofleet._evaluate.details import Media, ShardImage
 from zoofleet._evaluate.metrics import Sample
 from zoofleet._evaluate.shards import contents
@@ -37,7 +37,9 @@ def portions(samples: Sequence[Sample]) -> Iterator[list[Sample]]:
         yield portion
 
 
-def _size(path: Path | ShardImage) -> int:
+def _size(path: Path | ShardImage | Uri) -> int:
+    if isinstance(path, Uri):
+        return len(path.uri)
     if isinstance(path, ShardImage):
         return path.size
     try:
@@ -84,6 +86,8 @@ def _media_of(media: Media, content: bytes | ZoofleetError | None) -> MediaSourc
         return first, second
     if isinstance(media, Path):
         return _one_media(media)
+    if isinstance(media, Uri):
+        return media
     if not isinstance(content, bytes):
         raise InvalidMediaError(str(content))
     return content

@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from zoofleet._inputs.formats.members import Member
 
 _MAX_BYTES: Final = 1 << 28
-_LABEL_NAMES: Final = ("label", "labels", "cls", "class", "class_name", "class_id", "target", "category")
+LABEL_NAMES: Final = ("label", "labels", "cls", "class", "class_name", "class_id", "target", "category")
 
 
 @dataclass(slots=True)
-class LabeledShards:
-    """The contents of a dataset's shards.
+class LabeledItems:
+    """The contents of a dataset's shards or list.
 
     Attributes:
         items: each item's ID, image and class name. An unreadable part of a shard is listed with the class None, so
@@ -77,14 +77,14 @@ def find_shards(images: Path, wanted: FileKind, split: str | None) -> tuple[list
     return chosen, Split(images, None, split, images, found=known)
 
 
-def read_labeled(shards: Sequence[Shard], label_column: str | None) -> LabeledShards:
+def read_labeled(shards: Sequence[Shard], label_column: str | None) -> LabeledItems:
     """Read the labels of all images in shards.
 
     Raises:
         InvalidArgumentError: the images or labels are ambiguous or missing, or a label is not one class.
         FailedPreconditionError: pyarrow is not installed, and there are Parquet shards.
     """
-    found, skipped, unlabeled = LabeledShards(), Counter[FileKind](), []
+    found, skipped, unlabeled = LabeledItems(), Counter[FileKind](), []
     are_names_unique = len({shard.path.name for shard in shards}) == len(shards)
     for shard in shards:
         column, names = _label_column(shard.path, label_column)
@@ -97,7 +97,7 @@ def read_labeled(shards: Sequence[Shard], label_column: str | None) -> LabeledSh
                 skipped[member.content] += 1
             elif isinstance(member.content, ZoofleetError):
                 rows.append((item_id, member.position, "", None))
-            elif (name := _class_of(member.values[0], names, f"{column!r} of {item_id}")) is None:
+            elif (name := class_of(member.values[0], names, f"{column!r} of {item_id}")) is None:
                 unlabeled.append(item_id)
             else:
                 rows.append((item_id, member.position, member.link, name))
@@ -142,7 +142,7 @@ def _label_column(path: Path, chosen: str | None) -> tuple[str, Sequence[str]]:
     if chosen is not None:
         found = [columns[position_of(chosen, columns, "--label-column")]]
     else:
-        found = [name for name in columns if name in names or name.lower() in _LABEL_NAMES]
+        found = [name for name in columns if name in names or name.lower() in LABEL_NAMES]
         found = [name for name in found if name.lower() == "label"] or found
     if len(found) != 1:
         raise InvalidArgumentError(
@@ -152,13 +152,13 @@ def _label_column(path: Path, chosen: str | None) -> tuple[str, Sequence[str]]:
     return found[0], [str(name) for name in names.get(found[0], ())]
 
 
-def _class_of(value: object, names: Sequence[str], where: str) -> str | None:
-    """Convert a shard's label value to a class name, or to its number as text if the shard declares no `names`.
+def class_of(value: object, names: Sequence[str], where: str) -> str | None:
+    """Convert a label value to a class name, or to its number as text if the shard declares no `names`.
 
     Return None for a missing label, which Hugging Face stores as -1.
     """
     if isinstance(value, Mapping):  # a WebDataset member in JSON
-        value = next((value[key] for key in _LABEL_NAMES if key in value), value)
+        value = next((value[key] for key in LABEL_NAMES if key in value), value)
     if isinstance(value, list) and len(value) == 1:
         value = value[0]
     if isinstance(value, bool) or (isinstance(value, float) and value.is_integer()):

@@ -131,6 +131,8 @@ def find_split(images: Path, annotations: Path | None, wanted: str | None, task:
         images = root if is_coco else _subfolder(root, _IMAGE_FOLDERS) or root
     elif task is TaskKind.SEGMENT and annotations is not None:
         annotations = _subfolder(annotations, _VOC_LABEL_MAPS) or annotations
+    if task is TaskKind.DETECT and config is None and annotations is not None:
+        images = _default_subset(images, annotations) or images
     if config is not None:
         splits = _declared(config)
     elif is_coco and _has_images(annotations, images):
@@ -255,6 +257,15 @@ def _folders(images: Path, *, has_classes: bool) -> dict[str, list[Path]]:
     folders = (path for path in named if path.is_dir() and not path.name.startswith("."))
     found = [path.name for path in folders if not has_classes or any(each.is_dir() for each in path.iterdir())]
     return {name: [images / name] for name in _split_names(found)}
+
+
+def _default_subset(images: Path, annotations: Path) -> Path | None:
+    """Return `images/default` if the annotations are the COCO file of that subset, as Datumaro and CVAT write it."""
+    folders = (annotations, annotations / "annotations") if annotations.is_dir() else ()
+    files = [path for folder in folders for path in folder.glob("[!.]*.json")] if folders else [annotations]
+    if len(files) != 1 or not files[0].name.endswith("_default.json") or _has_images(files[0], images):
+        return None
+    return _subfolder(images, ("default", "images/default"))
 
 
 def _has_images(coco: Path | None, images: Path) -> bool:

@@ -38,7 +38,13 @@ def _has_names(path: Path) -> bool:
 
 
 def read_yolo(
-    files: Sequence[Path], root: Path, images: Path, names: Mapping[int, str] | None, *, is_pose: bool
+    files: Sequence[Path],
+    root: Path,
+    images: Path,
+    names: Mapping[int, str] | None,
+    *,
+    is_pose: bool,
+    keypoint_count: int = 0,
 ) -> CocoFile:
     """Read label files. Coordinates stay fractions of the image, and an image without a file has no objects.
 
@@ -48,6 +54,7 @@ def read_yolo(
         images: the folder of images.
         names: class names by number. None if there are none; the classes are then named by their numbers.
         is_pose: whether keypoints are known to follow each box.
+        keypoint_count: the model's number of keypoints. Those of the labels are read only if they are as many.
 
     Raises:
         InvalidArgumentError: a line is malformed, or no file belongs to an image.
@@ -66,16 +73,20 @@ def read_yolo(
     paths = [path for group in stems.values() for path in group]
     lines = [(at, *line) for at, path in enumerate(paths) if path in paired for line in _lines(paired[path])]
     is_pose = is_pose or _look_like_poses([values for *_, values in lines])
+    has_keypoints = is_pose and {len(line[3]) - 4 for line in lines} in ({2 * keypoint_count}, {3 * keypoint_count})
+    has_keypoints &= keypoint_count > 0
     annotations: list[dict[str, Any]] = []
     for image_id, where, number, values in lines:
         if names is not None and number not in names:
             raise InvalidArgumentError(f"{where} has the class {number}, but the class names are for {listed(names)}")
         ids = {"id": len(annotations) + 1, "image_id": image_id, "category_id": number, "iscrowd": 0}
-        annotations.append(ids | _shape(where, values[:4] if is_pose or len(values) == 5 else values))
+        keypoints = _keypoints(values[4:], keypoint_count) if has_keypoints else {}
+        annotations.append(ids | _shape(where, values[:4] if is_pose or len(values) == 5 else values) | keypoints)
+    ignored = f"Keypoints in YOLO labels are ignored, because the model has {keypoint_count or 'none'}"
     counts: dict[str, Sequence[object]] = {
         "YOLO label files without an image are ignored": unpaired,
         "Images without a YOLO label file count as having no objects": [path for path in paths if path not in paired],
-        "Keypoints in YOLO labels are ignored": [line[1] for line in lines if is_pose],
+        ignored: [line[1] for line in lines if is_pose and not has_keypoints],
         "A sixth column, such as a score or track ID, is ignored": [line[1] for line in lines if len(line[3]) == 5],
         "Polygons and oriented boxes count by their upright bounding box": [
             line[1] for line, row in zip(lines, annotations, strict=True) if "segmentation" in row
@@ -117,6 +128,15 @@ def _look_like_poses(lines: Sequence[Sequence[float]]) -> bool:
     if len(lengths) != 1 or min(lengths) < 7 or min(lengths) % 3 != 1:
         return False
     return all(visibility in (0, 1, 2) for values in lines for visibility in values[6::3])
+
+
+def _keypoints(values: Sequence[float], count: int) -> dict[str, Any]:
+    """Convert x and y, and optionally a visibility, of each keypoint. Without one, (0, 0) or less means unlabeled."""
+    size, points = len(values) // count, list[float]()
+    for x, y, *visibility in (values[start : start + size] for start in range(0, len(values), size)):
+        is_labeled = visibility[0] > 0 if visibility else min(x, y) >= 0 and max(x, y) > 0
+        points += (x, y, 2) if is_labeled else (0, 0, 0)
+    return {"keypoints": points, "num_keypoints": points[2::3].count(2)}
 
 
 def _shape(where: str, values: list[float]) -> dict[str, Any]:

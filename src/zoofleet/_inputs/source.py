@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain, islice, repeat
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
 import numpy as np
@@ -23,13 +23,15 @@ from zoofleet._inputs.formats.table_rows import TableFile, TableRows
 from zoofleet._inputs.reading.budget import keep
 from zoofleet._inputs.reading.parquet_file import UnreadableError
 from zoofleet._media.discovery import SHARD_SUFFIXES, FileKind, kind_of
-from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import redacted, shown
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet._wire.logins import without_login
 from zoofleet._wire.sources import unpinned, uri_name
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
+
+if TYPE_CHECKING:
+    from zoofleet._storage.storage import Storage
 
 __all__ = ["ManifestItem", "ShardListError", "read_manifest", "read_parts", "require_unique_ids", "to_item"]
 

@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import BinaryIO, Final
 
 from zoofleet._catalog import all_builders
+from zoofleet._formats import Format, Place
 from zoofleet._kinds import ATTACHMENTS
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
 
@@ -37,6 +38,9 @@ CHECKSUMS_SUFFIX: Final = ".checksums"
 REGIONS_PREFIX: Final = ".regions-"
 """The prefix of the hidden files that name the lines and zones of an output's tasks."""
 
+DATASET_FILE: Final = ".dataset.json"
+"""The hidden file that lists the images that Zoofleet has put into a dataset."""
+
 _RESULTS: Final = "results.jsonl"
 _JOURNAL: Final = f".{_RESULTS}.journal"
 _MARKER: Final = f".{_RESULTS}.unfinished"
@@ -54,8 +58,13 @@ _RECORD: Final = re.compile(
 _NAMED_FILE: Final = rf'"(?:{_KINDS})/(?:[^"\\]|\\.)+"'.encode()
 _DRAWN: Final = re.compile(r".*?-(\w+)(-\d+)?\.(jpg|png|flo|npy|mp4)", re.DOTALL)
 _NUMBERED: Final = re.compile(r"(\d{6,}|[\w.-]+-\d+)-.*\.(png|flo|npy)")
-_PART: Final = re.compile(r"(part|images|errors)-[\w.-]+\.(parquet|jsonl?)|manifest\.json|_job\.json")
-_SUFFIXES: Final = (".mp4", ".parquet", ".jsonl", ".json", ".csv")
+_FORMATS: Final = tuple(each.suffixes[0] for each in Format.at(Place.FILE | Place.FOLDER))
+_COPIES: Final = tuple(each.copy_name for each in Format.at(Place.FILE))
+_CONVERTED: Final = tuple(each.suffixes[0] for each in Format.at(Place.FILE) if each is not Format.JSONL)
+_PART_SUFFIXES: Final = "|".join(re.escape(each.suffixes[0]) for each in Format.at(Place.CLUSTER))
+_PART: Final = re.compile(rf"(part|images|errors)-[\w.-]+({_PART_SUFFIXES})|manifest\.json|_job\.json")
+_SUFFIXES: Final = (".mp4", *_FORMATS)
+_IN_DATASET: Final = re.compile(r"/(?=(?:images|masks)/)")
 
 
 class OwnOutputs:
@@ -94,10 +103,12 @@ class OwnOutputs:
         self._is_run = lru_cache(64)(self._find_run)
         self._named = lru_cache(4)(self._read_named)
         self._records = lru_cache(16)(self._list_records)
+        self._in_dataset = lru_cache(64)(self._find_dataset)
+        self._copies = lru_cache(4)(self._read_copies)
 
     def may_have(self, folder: str, name: str) -> bool:
         """Return whether a file may be one of Zoofleet's outputs, judging only by its folder and suffix."""
-        if folder.startswith(self.skipped_folders):
+        if folder.startswith(self.skipped_folders) or self._in_dataset(folder):
             return True
         return not self._is_asked_for and (name.endswith(_SUFFIXES) or self._subfolder(folder) is not None)
 
@@ -107,6 +118,8 @@ class OwnOutputs:
         Transient errors from `opener` and `lister` propagate to the caller.
         """
         if folder.startswith(self.skipped_folders) or name.startswith(f".{_RESULTS}."):
+            return True
+        if self._in_dataset(folder) and self._is_copy(folder, name):
             return True
         if name.startswith(REGIONS_PREFIX) or (name.startswith(".") and name.endswith(CHECKSUMS_SUFFIX)):
             return True
@@ -120,12 +133,31 @@ class OwnOutputs:
             return hash(f"{name[:-4]}.jsonl") in self._records(folder) and self._is_annotated(folder + name)
         if _PART.fullmatch(name):
             return folder != self._root and (self._is_job(folder) or self._is_table(folder))
-        if name in (_RESULTS, "results.csv", "results.parquet") and folder != self._root and self._is_run(folder):
+        if name in _COPIES and folder != self._root and self._is_run(folder):
             return True
         if name.endswith(("counts.csv", "events.csv", "objects.csv")):
             return self._head(f"{folder}.{name}{CHECKSUMS_SUFFIX}") is not None
         is_in_bucket = "://" in folder and not folder.startswith("file:")  # checking would cost requests for each file
-        return name.endswith((".csv", ".parquet")) and not is_in_bucket and self._is_run(f"{folder}{name}-files/")
+        return name.endswith(_CONVERTED) and not is_in_bucket and self._is_run(f"{folder}{name}-files/")
+
+    def _find_dataset(self, folder: str) -> str:
+        """Return the dataset below the root that has `folder` among its images or label maps, or "" if none has."""
+        if "://" in folder and not folder.startswith("file:"):
+            return ""
+        tops = (folder[: found.end()] for found in _IN_DATASET.finditer(folder, len(self._root)))
+        return next((top for top in tops if self._head(top + DATASET_FILE) is not None), "")
+
+    def _is_copy(self, folder: str, name: str) -> bool:
+        """Return whether a file in a dataset is a label map, or an image that was copied there."""
+        dataset = self._in_dataset(folder)
+        path = folder.removeprefix(dataset) + name
+        return path.startswith("masks/") or hash(path) in self._copies(dataset)
+
+    def _read_copies(self, dataset: str) -> set[int]:
+        with suppress(*_UNREADABLE, KeyError, TypeError), self._open(dataset + DATASET_FILE) as file:
+            state = json.load(file)
+            return {hash(f"{state['folder']}/{name}") for name, image in state["images"].items() if image["is_copy"]}
+        return set()
 
     def _is_in_subfolder(self, found: re.Match[str], name: str) -> bool:
         output, of_table, kind, of_video = found.groups()

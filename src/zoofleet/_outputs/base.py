@@ -1,11 +1,12 @@
-"""The base class of the file formats for results, and the `RecordSpec` that describes an output's columns."""
+"""The base classes of the file formats for results, and the `RecordSpec` that describes an output's columns."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, BinaryIO, ClassVar
+from pathlib import Path
+from typing import Any, BinaryIO, ClassVar, NamedTuple, TypeAlias
 
 from zoofleet._outputs.delta.log_copy import Opener
 from zoofleet._outputs.image_ids import ImageIds
@@ -16,6 +17,9 @@ from zoofleet._wire.levels import LEVEL
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 Record = dict[str, Any]
+
+Lines: TypeAlias = Callable[[], Iterable[bytes]]
+"""A function that returns a new iterable over the same results as JSON Lines on each call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,3 +88,29 @@ class Format(ABC):
         Raises ValueError, KeyError or TypeError if the file is damaged.
         """
         raise NotImplementedError(f"{type(self).__name__} has no decode, so read_output cannot read {name}")
+
+
+class Written(NamedTuple):
+    """The number of rows in a file, and the display names of the result fields that its format cannot hold."""
+
+    row_count: int
+    omitted: Sequence[str] = ()
+
+
+class FileFormat(ABC):
+    """A format in which the client writes a run's results as one file.
+
+    The methods that read raise ValueError if the file does not hold results.
+    """
+
+    @abstractmethod
+    def write(self, lines: Lines, target: BinaryIO, folder: Path | None) -> Written:
+        """Convert results in their order. Temporary files go to `folder`, or if that is None, to the system's."""
+
+    @abstractmethod
+    def records(self, file: Path) -> Iterator[Record]:
+        """Yield the results in a file, as far as the format holds them."""
+
+    @abstractmethod
+    def successes(self, file: Path) -> Iterator[bool]:
+        """Yield whether each row of a file is a success."""

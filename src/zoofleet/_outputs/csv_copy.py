@@ -3,29 +3,31 @@
 from __future__ import annotations
 
 import csv
-import errno
+import io
 import json
 import math
 import re
-import sqlite3
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import contextmanager
 from datetime import datetime
-from typing import Any, Final, TextIO, TypeAlias
+from pathlib import Path
+from typing import Any, BinaryIO, Final, TextIO, TypeAlias
 
 from zoofleet._catalog import ModelName
-from zoofleet._outputs.base import Record
+from zoofleet._outputs.base import FileFormat, Lines, Record, Written
 from zoofleet._outputs.flat_table import (
     ADDED_PREFIX,
+    ALWAYS_COLUMNS,
     KEYPOINT_FIELDS,
     LEADING_COLUMNS,
     POSITION_COLUMNS,
     FlatTable,
     is_ranking,
 )
+from zoofleet._outputs.json_lines import decode_lines
 from zoofleet._outputs.records import column_keys, rfc3339
-from zoofleet._values.result_fields import ANSWER_FIELDS, FIELDS, Field, ListOf, MapOf, Type
+from zoofleet._values.result_fields import ANSWER_FIELDS, FIELDS, GIVEN_MODEL, Field, ListOf, MapOf, Type
 
 _FORMULA: Final = re.compile(r"\s*([=@+]|-(?![0-9]+(\.[0-9]+)?\Z))")
 """Matches the start of text that a spreadsheet would evaluate as a formula. Plain negative numbers do not match."""
@@ -33,33 +35,80 @@ _FORMULA: Final = re.compile(r"\s*([=@+]|-(?![0-9]+(\.[0-9]+)?\Z))")
 _COLUMN_FIELDS: Final = tuple(each for each in ANSWER_FIELDS if each.columns and each not in KEYPOINT_FIELDS)
 _KEYPOINT_SUFFIXES: Final = tuple(f"_{column}" for each in KEYPOINT_FIELDS for column in each.columns)
 
+_TYPES: Final[Mapping[str, Type]] = {
+    **{column: field.type for field in _COLUMN_FIELDS for column in field.columns},
+    "rank": "int64",
+    "frame": "int64",
+    "pts": "float64",
+}
+
 _Row: TypeAlias = Mapping[str, str]
 
 
-def write_table(table: FlatTable, target: TextIO) -> int:
-    """Write a table as CSV, sorted by item or video, frame and model, and return its number of rows.
+class CsvFile(FileFormat):
+    """One CSV file with the flat table of results."""
+
+    def write(self, lines: Lines, target: BinaryIO, folder: Path | None) -> Written:
+        """Write a row per class or object."""
+        table = FlatTable(lambda: decode_lines(lines(), "results.jsonl"))
+        # Excel needs the byte order mark to recognize UTF-8.
+        text = io.TextIOWrapper(target, "utf-8-sig", "backslashreplace", newline="")
+        try:
+            text.write(_line(table.header))
+            return Written(sum(1 for _ in map(text.write, map(_line, table.rows()))), table.omitted)
+        finally:
+            text.detach()
+
+    def records(self, file: Path) -> Iterator[Record]:
+        """Yield the results in a file, as `read_records` does."""
+        with _csv_errors(), file.open(encoding="utf-8-sig", newline="") as text:
+            yield from read_records(text)
+
+    def successes(self, file: Path) -> Iterator[bool]:
+        """Yield whether each row of a file is a success."""
+        with _csv_errors(), file.open(encoding="utf-8-sig", errors="replace", newline="") as text:
+            rows = csv.DictReader(text)
+            if not set(ALWAYS_COLUMNS).issubset(rows.fieldnames or ()):
+                raise ValueError("the columns are not those of results")
+            yield from (not row["error"] for row in rows)
+
+
+def read_columns(file: Path) -> dict[str, list[Any]]:
+    """Return the columns of a CSV file of results. Zoofleet's own have their types, and all others are text.
 
     Raises:
-        OSError: the temporary folder has no space for the rows.
+        ValueError: the file does not hold results, a row does not fit the header, or a cell does not fit its column.
     """
-    target.write(_line(table.header))
-    leading = table.header[: table.header.index("error")]
+    next(CsvFile().successes(file), None)
+    with _csv_errors(), file.open(encoding="utf-8-sig", newline="") as text:
+        header, *rows = _checked_rows(text)
+    own = {place: name for name, place in _split_header(header)[0].items()}
+    keypoints = tuple(f"{name}_" for name in _keypoint_names(header))
 
-    def keyed(row: Sequence[Any]) -> tuple[bytes, str, int | None, str | None, bytes]:
-        cells = dict(zip(leading, row, strict=False))
-        name = str(cells.get("item") or cells.get("video") or "").encode(errors="surrogatepass")
-        line = _line(row).encode(errors="surrogatepass")
-        return name, _cell(cells.get("time")), cells.get("frame"), cells["model"], line
+    def type_of(name: str) -> Type:
+        return _TYPES.get(name) or ("float64" if name.startswith(keypoints) else "string")
 
+    types = [type_of(own[place]) if place in own else "string" for place in range(len(header))]
+    return {name: [_parsed(row[place], types[place]) for row in rows] for place, name in enumerate(header)}
+
+
+@contextmanager
+def _csv_errors() -> Iterator[None]:
     try:
-        with closing(sqlite3.connect("")) as database:  # a temporary database moves to disk when it outgrows its cache
-            database.execute("CREATE TABLE lines (name, time, frame, model, line)")
-            count = database.executemany("INSERT INTO lines VALUES (?, ?, ?, ?, ?)", map(keyed, table.rows())).rowcount
-            lines = database.execute("SELECT line FROM lines ORDER BY name, time, frame, model, rowid")
-            target.writelines(line.decode(errors="surrogatepass") for (line,) in lines)
-    except sqlite3.OperationalError as error:
-        raise OSError(errno.EIO, f"cannot sort the rows in the temporary folder (TMPDIR): {error}") from None
-    return count
+        yield
+    except csv.Error as error:
+        raise ValueError(str(error)) from None
+
+
+def _checked_rows(file: TextIO) -> Iterator[list[str]]:
+    """Yield the header, and then the rows that are not empty, without the apostrophes that guard formulas."""
+    reader = csv.reader(file)
+    header = next(reader, [])
+    yield header
+    for cells in filter(any, reader):
+        if len(cells) != len(header):
+            raise ValueError(f"line {reader.line_num} has {len(cells)} cells, and the header {len(header)}")
+        yield [cell[1:] if cell.startswith("'") and _FORMULA.match(cell, 1) else cell for cell in cells]
 
 
 def _line(values: Iterable[object]) -> str:
@@ -82,7 +131,7 @@ def _cell(value: object) -> str:
 
 
 def read_records(file: TextIO) -> Iterator[Record]:
-    """Yield the results in a CSV file from `write_table`, without the fields that CSV cannot store.
+    """Yield the results in a CSV file from `CsvFile.write`, without the fields that CSV cannot store.
 
     The user may have sorted or edited the rows. A column that is not one of Zoofleet's is copied to a result's record
     if all rows of that result have the same value in it.
@@ -90,18 +139,16 @@ def read_records(file: TextIO) -> Iterator[Record]:
     Raises:
         ValueError, csv.Error: a row does not fit the header, or a cell does not fit its column.
     """
-    reader = csv.reader(file)
-    own, passed = _split_header(next(reader, []))
+    lines = _checked_rows(file)
+    own, passed = _split_header(next(lines))
     results: dict[tuple[str, ...], list[tuple[_Row, list[str]]]] = defaultdict(list)
-    for cells in filter(any, reader):
-        if len(cells) != len(own) + len(passed):
-            raise ValueError(f"line {reader.line_num} has {len(cells)} cells, and the header {len(own) + len(passed)}")
-        cells = [cell[1:] if cell.startswith("'") and _FORMULA.match(cell, 1) else cell for cell in cells]
+    for cells in lines:
         row = {name: cells[place] for name, place in own.items()}
         key = tuple(row.get(name, "") for name in (*POSITION_COLUMNS, "model", "error"))
         results[key].append((row, [cells[place] for place in passed.values()]))
     for rows in results.values():
-        record = _record(sorted((row for row, _ in rows), key=lambda row: float(row.get("rank") or 0)))
+        distinct = {tuple(row.values()): row for row, _ in rows}  # a repeated input repeats its rows
+        record = _record(sorted(distinct.values(), key=lambda row: float(row.get("rank") or 0)))
         columns = zip(column_keys(tuple(passed)), *(values for _, values in rows), strict=True)
         yield record | {name: first or None for name, first, *others in columns if set(others) <= {first}}
 
@@ -113,6 +160,7 @@ def _split_header(header: Sequence[str]) -> tuple[dict[str, int], dict[str, int]
         raise ValueError("several columns have the same name")
     own = {name: place for name, place in places.items() if name in LEADING_COLUMNS and place <= places["error"]}
     added = {column for field in _COLUMN_FIELDS for column in field.columns}.difference(LEADING_COLUMNS)
+    added |= {GIVEN_MODEL}
     added |= {"all_labels", "label"} if "pixels" in own else set()
     added |= {name + suffix for name in _keypoint_names(header) for suffix in _KEYPOINT_SUFFIXES}
     for name in added - own.keys():
@@ -139,6 +187,8 @@ def _record(rows: Sequence[_Row]) -> Record:
     record["model"] = first["model"]
     if ModelName.parse(first["model"]).is_custom:
         record["model_name"] = first["model"]
+    if first.get(GIVEN_MODEL):
+        record[GIVEN_MODEL] = first[GIVEN_MODEL]
     if first["error"]:
         kind, _, message = first["error"].partition(": ")
         return record | {"error": {"type": kind, "message": message}}

@@ -1,7 +1,9 @@
-"""Turns results into the DataFrame of `Run.to_pandas`. Its functions need pandas."""
+"""Turns results into the DataFrame of `Run.to_pandas`, which needs pandas, and into a matrix of embeddings."""
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,12 +12,14 @@ import numpy as np
 from zoofleet._media import rle
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.flat_table import FlatTable, Records
-from zoofleet._values.outcomes.base import Bool
+from zoofleet._values.outcomes.base import Bool, Float32
+from zoofleet._values.result_fields import GIVEN_MODEL
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 
 if TYPE_CHECKING:
     import pandas as pd
 
-_TEXTS: Final = ("item", "model", "category", "crop_category", "error")
+_TEXTS: Final = ("item", "model", "category", "crop_category", "error", GIVEN_MODEL)
 
 
 class EncodedMask(dict[str, Any]):
@@ -47,6 +51,25 @@ def data_frame(records: Records) -> pd.DataFrame:
             with suppress(UnicodeEncodeError):  # Arrow's strings cannot hold a file name that is not UTF-8
                 frame[name] = values.infer_objects()
     return frame
+
+
+def embedding_matrix(records: Iterable[Record], model: str) -> Float32:
+    """Return one model's embeddings, (N, D), with NaN for each failed item. Raises as `Run.embeddings` does."""
+    rows: dict[str, list[Float32 | None]] = defaultdict(list)
+    for record in records:
+        name = record.get(GIVEN_MODEL) or record.get("model_name") or record["model"]
+        rows[name].append(_with_arrays({"embedding": record.get("embedding")})["embedding"])
+    names = [name for name, values in rows.items() if any(each is not None for each in values)]
+    if not names:
+        raise FailedPreconditionError("no result has an embedding; pass a task such as Classify(MODEL, embed=True)")
+    if (model or names[0]) not in names or (not model and len(names) > 1):
+        raise InvalidArgumentError(f"model is {model!r}; accepted: {', '.join(map(repr, names))}", "model")
+    values = rows[model or names[0]]
+    sizes = {len(each) for each in values if each is not None}
+    if len(sizes) > 1:
+        raise FailedPreconditionError(f"the embeddings have the sizes {sorted(sizes)}; give each model its own output")
+    missing = np.full(sizes.pop(), np.nan, np.float32)
+    return np.stack([missing if each is None else each for each in values])
 
 
 def _with_arrays(record: Record) -> Record:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, TypeAlias
 
 from zoofleet._outputs.base import Record
-from zoofleet._values.result_fields import ANSWER_FIELDS, FLAW_FIELDS, RESERVED_KEYS, Field, ListOf
+from zoofleet._values.result_fields import ANSWER_FIELDS, FLAW_FIELDS, GIVEN_MODEL, RESERVED_KEYS, Field, ListOf
 
 POSITION_COLUMNS: Final = ("item", "video", "camera", "frame", "pts", "time")
 LEADING_COLUMNS: Final = (
@@ -28,7 +28,9 @@ ADDED_PREFIX: Final = "result_"
 KEYPOINT_FIELDS: Final = tuple(each for each in ANSWER_FIELDS if each.array and each.array.is_per_keypoint)
 """The fields that have columns for each keypoint, such as `nose_x`."""
 
-_ALWAYS: Final = ("model", "category", "score", "error")
+ALWAYS_COLUMNS: Final = ("model", "category", "score", "error")
+"""The columns that every flat table has."""
+
 _FIRST_ROW_COLUMNS: Final = ("embedding", "events", "lines", "zones")
 """Columns that are filled only in a result's first row. Repeating their values in every row would distort similarity
 searches and sums."""
@@ -39,7 +41,7 @@ _KEYPOINT_MARK: Final = "keypoint:"
 `crop`. It is removed from the header."""
 
 _UNNAMED_PERSON: Final = [f"keypoint_{index}" for index in range(17)]
-_PERSON: Final = (
+PERSON_KEYPOINTS: Final = (
     "nose",
     *(
         f"{side}_{part}"
@@ -70,7 +72,7 @@ class FlatTable:
     def __init__(self, records: Records, *, nested: bool = False) -> None:
         self._records = records
         self._nested = nested
-        leading, added, passed, omitted = set(_ALWAYS), dict[str, None](), dict[str, None](), dict[str, None]()
+        leading, added, passed, omitted = set(ALWAYS_COLUMNS), dict[str, None](), dict[str, None](), dict[str, None]()
         for record in records():  # the last record can still add a column
             shared, lists = self._cells(record)
             late = _late_columns(record)
@@ -87,7 +89,7 @@ class FlatTable:
             added.pop("item", None)  # a file of only videos needs no second column with their names
         self._leading = [name for name in LEADING_COLUMNS if name in leading]
         self._passed = list(passed)
-        self._added = [name for name in added if name not in leading]
+        self._added = sorted((name for name in added if name not in leading), key=GIVEN_MODEL.__eq__)
         self.header: list[str] = list(self._leading)
         self._extend_header(self._passed, "input_")
         self._extend_header((name.removeprefix(_KEYPOINT_MARK) for name in self._added), ADDED_PREFIX)
@@ -119,6 +121,8 @@ class FlatTable:
             shared |= {key: record[key] for key in POSITION_COLUMNS if record.get(key) is not None}
             shared |= {each.key: True for each in FLAW_FIELDS if record.get(each.key)}
         shared["model"] = record.get("model_name") or record.get("model")
+        if given := record.get(GIVEN_MODEL):
+            shared[GIVEN_MODEL] = given
         if error := record.get("error"):
             shared["error"] = f"{error['type']}: {error['message']}"
         fields = [field for key, field in _ANSWERS.items() if record.get(key) is not None]
@@ -181,14 +185,18 @@ def _label_map_columns(record: Record) -> _Lists:
     return lists
 
 
+def keypoint_names(names: Sequence[str], categories: Iterable[str]) -> list[str]:
+    """Return distinct names for a model's keypoints. 17 unnamed ones get COCO's names if the category is `person`."""
+    if list(names) == _UNNAMED_PERSON and set(categories) == {"person"}:
+        return list(PERSON_KEYPOINTS)
+    return [f"{name}_{index}" for index, name in enumerate(names)] if len(set(names)) < len(names) else list(names)
+
+
 def _keypoint_columns(record: Record) -> _Lists:
     names = list(record.get("keypoint_names") or ())
-    if names == _UNNAMED_PERSON and not record.get("categories"):  # the names depend on the objects' category
+    if not names or (names == _UNNAMED_PERSON and not record.get("categories")):  # the names depend on the category
         return {}
-    if names == _UNNAMED_PERSON and set(record["categories"]) == {"person"}:
-        names = list(_PERSON)
-    if len(set(names)) < len(names):
-        names = [f"{name}_{index}" for index, name in enumerate(names)]
+    names = keypoint_names(names, record.get("categories") or ())
     lists: _Lists = {}
     for index, name in enumerate(names):
         for field in KEYPOINT_FIELDS:

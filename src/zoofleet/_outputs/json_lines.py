@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import math
 import re
@@ -13,7 +14,7 @@ from typing import Any, BinaryIO, Final
 import numpy as np
 import orjson
 
-from zoofleet._outputs.base import Format, Record, RecordSpec
+from zoofleet._outputs.base import FileFormat, Format, Lines, Record, RecordSpec, Written
 from zoofleet._outputs.delta.log_copy import Opener
 from zoofleet._outputs.records import lossless, rfc3339
 from zoofleet._outputs.updates.entry_blocks import EntryBlock, in_blocks
@@ -37,6 +38,9 @@ _LINE: Final = {
 }
 """Regexes that match one line, capturing either the fields of `_SUCCESS_START` or else the whole line. The key is
 whether the text contains backslashes, because the variant that handles them is half as fast."""
+
+_IDENTITY: Final = re.compile(_SUCCESS_START.replace("TEXT", r'[^"\\]*+'))
+_IDENTITY_BYTES: Final = 2048
 
 _RAW_IN_JSON: Final = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Matches the characters that `json` leaves unescaped, but that can control a terminal, break or reorder a line, or not
@@ -113,6 +117,61 @@ class JsonLines(Format):
             yield from decode_lines(file, name)
 
 
+class JsonLinesFile(FileFormat):
+    """One JSON Lines file of results."""
+
+    def write(self, lines: Lines, target: BinaryIO, folder: Path | None) -> Written:
+        """Copy the lines."""
+        return Written(sum(1 for _ in map(target.write, lines())))
+
+    def records(self, file: Path) -> Iterator[Record]:
+        """Yield each line of a file."""
+        with file.open("rb") as lines:
+            yield from read_lines(lines)
+
+    def successes(self, file: Path) -> Iterator[bool]:
+        """Yield whether each result in a file is a success."""
+        for record in file_records(file):
+            if "model" not in record or not record.keys() & {"task", "error"}:
+                raise ValueError("a line is not a result")
+            yield not record.get("error")
+
+
+class _LineStream(io.RawIOBase):
+    def __init__(self, lines: Iterable[bytes]) -> None:
+        self._lines, self._rest = iter(lines), memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        self._rest = self._rest or memoryview(next(self._lines, b""))
+        size = min(len(buffer), len(self._rest))
+        buffer[:size], self._rest = self._rest[:size], self._rest[size:]
+        return size
+
+
+def stream_of(lines: Iterable[bytes]) -> BinaryIO:
+    """Return a file that reads as `lines`. It cannot seek."""
+    return io.BufferedReader(_LineStream(lines))
+
+
+def identities_in(file: BinaryIO) -> Iterator[tuple[int, int, Record]]:
+    """Yield the offset and the size of each result's line, and a record with at least its name, model and source.
+
+    This is much faster than parsing every line. It skips and refuses the same lines as `read_lines`.
+    """
+    start = 0
+    for number, line in enumerate(file, 1):
+        text = line[:_IDENTITY_BYTES].decode(errors="surrogateescape")
+        if line.endswith(b"}\n") and (found := _IDENTITY.match(text)):
+            yield start, len(line), {"item": found[1], "model": found[2], "model_name": found[3], "source": found[5]}
+        else:
+            for record in read_lines([line], number):
+                yield start, len(line), record | (record.get("results") or [{}])[0]
+        start += len(line)
+
+
 def is_video_file(file: BinaryIO) -> bool:
     """Return whether a JSON Lines file is empty or holds frames from `zoofleet video`, judging by its first line."""
     line = file.readline(1024)
@@ -135,7 +194,7 @@ def file_records(source: Path) -> Iterator[Record]:
         yield from decode_lines(file, source.name)
 
 
-def decode_lines(file: BinaryIO, name: str, first_number: int = 1) -> Iterator[Record]:
+def decode_lines(file: Iterable[bytes], name: str, first_number: int = 1) -> Iterator[Record]:
     """Yield one record per result in a JSON Lines file, splitting lines that hold all results of a frame.
 
     Frames without a video name, as `zoofleet video` writes them, get the stem of the file's `name`. `first_number` is
@@ -145,7 +204,7 @@ def decode_lines(file: BinaryIO, name: str, first_number: int = 1) -> Iterator[R
     return (each for line in read_lines(file, first_number) for each in _results(line, video))
 
 
-def read_lines(file: BinaryIO, first_number: int = 1) -> Iterator[Record]:
+def read_lines(file: Iterable[bytes], first_number: int = 1) -> Iterator[Record]:
     """Yield each line of a results file as a record. Raises ValueError for a line that is not a result."""
     for number, line in enumerate(file, first_number):
         try:

@@ -18,12 +18,20 @@ from typing import Any, BinaryIO, Final
 import pyarrow as pa
 from pyarrow import parquet as pq
 
-from zoofleet._outputs.base import Record, RecordSpec
+from zoofleet._outputs.base import Lines, Record, RecordSpec
 from zoofleet._outputs.delta.job_markers import list_markers, why_table_incomplete
 from zoofleet._outputs.delta.log import Snapshot, has_table, read_snapshot
 from zoofleet._outputs.delta.log_copy import Lister, Opener
 from zoofleet._outputs.json_blocks import read_blocks
-from zoofleet._outputs.json_lines import JsonLines, counted_again, decode_lines, is_video_file, read_lines, with_times
+from zoofleet._outputs.json_lines import (
+    JsonLines,
+    counted_again,
+    decode_lines,
+    is_video_file,
+    read_lines,
+    stream_of,
+    with_times,
+)
 from zoofleet._outputs.parquet import Parquet, schema_of, with_events_lost
 from zoofleet._outputs.records import TYPES_KEY, hints_in
 from zoofleet._outputs.region_files import read_joined, read_regions, read_video_path
@@ -62,10 +70,12 @@ class OutputReader:
     Attributes:
         incomplete: why the results that were read are incomplete, with one reason per job or run.
         mixture: a warning if the folder has the outputs of separate runs. Empty otherwise.
+        is_in_input_order: whether `use_input_order` was called.
         repeats: the `zoofleet video` files that `scan(for_counts=True)` skipped, because a job counted the same video.
     """
 
     def __init__(self, opener: Opener, lister: Lister, columns: Sequence[str] | None) -> None:
+        self.is_in_input_order = False
         self._open = opener
         self._list = lister
         self._columns = columns
@@ -184,6 +194,15 @@ class OutputReader:
         """Return the path of a video in the results of `zoofleet video`, or "" if the output does not record it."""
         paths = (read_video_path(partial(self._open_in, folder), video, model) for folder in self._region_folders)
         return next(filter(None, paths), "")
+
+    def open_beside(self, name: str) -> BinaryIO:
+        """Open a file that belongs to the results that were scanned, such as a label map. Raises as `opener` does."""
+        return self._open(self._region_folders[0] + name)
+
+    def use_input_order(self, lines: Lines) -> None:
+        """Read `lines` in place of the folder's `results.jsonl`."""
+        opener, self.is_in_input_order = self._open, True
+        self._open = lambda name: stream_of(lines()) if name == RESULTS_FILE else opener(name)
 
     def _list_in(self, folder: str, glob: str) -> list[str]:
         return [name.removeprefix(folder) for name in self._list(folder + glob)]

@@ -10,26 +10,29 @@ from typing import IO, BinaryIO, Final
 import pyarrow as pa
 from pyarrow import parquet
 
+from zoofleet._outputs.base import Lines
+from zoofleet._outputs.json_lines import stream_of
 from zoofleet._outputs.output_tables import OutputReader
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 
 _ROW_GROUP_BYTES: Final = 32 << 20
 
 
-def write_copy(source: Path, target: BinaryIO) -> int:
-    """Convert the JSON Lines results in `source` to Parquet in `target`, and return the number of rows.
+def write_copy(lines: Lines, target: BinaryIO, spool_folder: Path | None) -> int:
+    """Convert results to Parquet in `target`, and return the number of rows.
 
     The last line can still add a column or change its type, so the parsed rows are spooled to a temporary file first.
-    That file is in the source's folder, because the system's temporary folder may be in memory.
+    That file is in `spool_folder`, because the system's temporary folder may be in memory.
 
     Raises:
-        InvalidArgumentError: the file is damaged.
+        InvalidArgumentError: the results are damaged.
         ArrowException: Parquet cannot hold a column.
     """
-    reader = OutputReader(lambda name: source.with_name(name).open("rb"), lambda _: (), None)
-    return write_tables(reader, reader.pieces(source.name), target, source.parent)
+    reader = OutputReader(lambda _: stream_of(lines()), lambda _: (), None)
+    return write_tables(reader, reader.pieces(RESULTS_FILE), target, spool_folder)
 
 
-def write_tables(reader: OutputReader, pieces: Iterable[pa.Table], target: BinaryIO, spool_folder: Path) -> int:
+def write_tables(reader: OutputReader, pieces: Iterable[pa.Table], target: BinaryIO, spool_folder: Path | None) -> int:
     """Write `pieces`, the tables from `reader`, as one Parquet file, and return the number of rows.
 
     The tables are buffered in a temporary file in `spool_folder`. Raises the same errors as `write_copy`.

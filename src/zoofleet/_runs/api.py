@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from zoofleet import Client, Job, Manifest, Output, OutputFormat, Task, Uri, VideoTask
 from zoofleet._client.client import pool_of
+from zoofleet._client.data_frames import is_table
 from zoofleet._client.incomplete import warn_incomplete
 from zoofleet._client.outputs import require_pandas
 from zoofleet._local.owning_client import latest_local_cluster
-from zoofleet._outputs.data_frames import data_frame
-from zoofleet._outputs.flat_table import Records
-from zoofleet._outputs.json_lines import file_records
+from zoofleet._outputs.data_frames import data_frame, embedding_matrix
+from zoofleet._outputs.input_rows import Match, read_rows
+from zoofleet._outputs.row_order import SortedResults, with_given_model
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 from zoofleet._portable import path_of
 from zoofleet._runs import arguments
@@ -26,13 +27,13 @@ from zoofleet._runs.cluster import Cluster
 from zoofleet._runs.count_files import Tables, folder_tables, output_tables
 from zoofleet._runs.destination import Destination
 from zoofleet._runs.exporting import output_records
-from zoofleet._runs.folders.input_columns import InputColumns
+from zoofleet._runs.folders.copies import spooled
 from zoofleet._runs.identity import RunIdentity
-from zoofleet._runs.input_table import InputTable, is_table
+from zoofleet._runs.input_order import order_of
+from zoofleet._runs.input_table import InputTable
 from zoofleet._runs.inputs import manifest_among, manifest_uri
 from zoofleet._runs.report import Report
 from zoofleet._runs.running import run
-from zoofleet._runs.spellings import Spellings
 from zoofleet._runs.submission import Request
 from zoofleet._terminal.console import counted, only_stderr, warn
 from zoofleet._tracking.object_table import object_frame
@@ -44,6 +45,8 @@ from zoofleet._wire.time_zones import time_zone
 from zoofleet.errors import FailedPreconditionError, IncompleteRunError, InvalidArgumentError
 
 if TYPE_CHECKING:
+    import numpy as np
+    import numpy.typing as npt
     import pandas as pd
 
 __all__ = ["Run", "submit"]
@@ -69,8 +72,8 @@ class Run:
     error_count: int
     skipped_count: int
     jobs: tuple[Job, ...] = field(repr=False)
-    _read: Callable[[], Records] = field(repr=False, compare=False)
-    _spellings: Spellings = field(repr=False, compare=False)
+    _read: Callable[[], AbstractContextManager[SortedResults]] = field(repr=False, compare=False)
+    _check: Callable[[], None] = field(repr=False, compare=False)
     _count_zone: str = field(default="", repr=False, compare=False)
     _track_zone: str = field(default="", repr=False, compare=False)
     _folder: Path | None = field(default=None, repr=False, compare=False)
@@ -87,19 +90,33 @@ class Run:
         `decode()` returns bool (H, W); `keypoints`, a list of x, y and visibility for each of `keypoint_names`; and
         `output_tensors`, float32 arrays by name.
 
-        If the input was a DataFrame, the table begins with its columns, and has its order and index. Otherwise, the
-        rows are in no particular order.
+        Rows have the order of the input's list, and a folder's are sorted by `item`. A Series or DataFrame also keeps
+        its index, which repeats if an image has several rows, and a DataFrame its columns. `given_model` is each
+        row's model as you wrote it.
 
         Raises:
             FailedPreconditionError: pandas is not installed, or a local folder has changed since this run.
             ZoofleetError: as for `read_output`.
         """
         require_pandas()
-        records = self._read()
-        stored = InputColumns.read(self._folder) if self._folder else InputColumns({})
-        if self._table is not None:
-            return self._table.data_frame(records, stored)
-        return data_frame(lambda: self._spellings.apply(stored.join(records())))
+        with self._read() as results:
+            return data_frame(results.records) if self._table is None else self._table.data_frame(results)
+
+    def embeddings(self, model: str | os.PathLike[str] = "") -> npt.NDArray[np.float32]:
+        """Return the embeddings as float32 (N, D), with a row per image, clip or frame, in the order of `to_pandas`.
+
+        A failed item keeps its place, with NaN in its row.
+
+        Args:
+            model: one of the run's models, as you wrote it. Needed only if the output has several.
+
+        Raises:
+            InvalidArgumentError: `model` is not one of the output's models.
+            FailedPreconditionError: no result has an embedding, or a local folder has changed since this run.
+            ZoofleetError: as for `read_output`.
+        """
+        with self._read() as results:
+            return embedding_matrix(results.records(), os.fspath(model))
 
     def counts(self, per: Per = "hour") -> pd.DataFrame:
         """Return the table of `counts.csv`: a row per period, line or zone, and category, with `in` and `out`.
@@ -144,7 +161,7 @@ class Run:
             return None
         if self._folder is None:
             return output_tables(self.out, zone)
-        self._read()  # checks that the folder still has this run's results
+        self._check()
         return folder_tables(self._folder, zone)
 
 
@@ -170,18 +187,19 @@ def submit(
     Args:
         inputs: a file, folder, glob, URL, bucket, list file or shard; a list or column of paths and URLs; a DataFrame
             with such a column; or a `Manifest`, which can pass columns through. Each distinct file in a list runs once,
-            and a missing file gets an error row. In `Run.to_pandas`, a listed file's `item` is the path exactly as you
-            gave it. Sidecar files and archives among the media are skipped. A DataFrame's columns are added to
-            `Run.to_pandas`, and to the file or copy that this function writes.
+            but the tables have its rows wherever you listed it, with the path exactly as you gave it. A missing file
+            gets an error row, as does a skipped sidecar file or archive. A DataFrame's columns are added to
+            `Run.to_pandas`, and to the tables that this function writes.
         model: a name such as `resnet50`, `hf://OWNER/REPO`, or a model's file or folder; a task of such a model, to set
             options, as in `Detect("best.onnx", score_threshold=0.25)`; or a list of up to eight. Passing a `VideoTask`
             also declares that the inputs are videos.
         out: a folder; a `.csv`, `.parquet` or `.jsonl` file; a bucket; or an `Output`, which the cluster writes.
-        output_format: `jsonl`, `csv`, `parquet`, `coco` or `delta`. None for a file's own format, or else `jsonl`.
+        output_format: `jsonl`, `csv`, `parquet`, `coco` or `delta`, or for a training dataset `yolo`, `coco-dataset`
+            or `label-maps`. None for a file's own format, or else `jsonl`.
         skip_done: earlier outputs. An item is skipped if it is unchanged and has successful results there. If one of
             them is `out`, the new results are merged into it instead of replacing it.
         annotate: whether to draw the results on local images and videos. None to draw on images but not on videos, and
-            on nothing if `out` is a file or a task computes embeddings.
+            on nothing for a file, a dataset or a task that computes embeddings.
         deadline: when an unfinished run fails; local time if it has no time zone. None for never.
         max_error_share: the fraction of errors, 0 to 1, above which the run fails. 0 raises on any error.
         tenant: the tenant whose quotas the run counts against. Empty for the caller's own.
@@ -204,13 +222,15 @@ def submit(
     earlier = list(map(arguments.expanded, arguments.locations_of(skip_done, "skip_done")))
     tasks = [each if isinstance(each, VideoTask) else VideoTask(each) for each in given]
     sampled = any(isinstance(each, VideoTask) for each in given)
-    table = InputTable(inputs, image_column) if is_table(inputs) else None
-    if table is None and image_column is not None:
+    if image_column is not None and not is_table(inputs):
         raise InvalidArgumentError(
             "image_column needs a DataFrame as inputs; for a file, pass Manifest(PATH, image_column=NAME)",
             "image_column",
         )
+    table = None if arguments.is_single(inputs) and not is_table(inputs) else InputTable(inputs, image_column)
     texts, source = _source_of(inputs if table is None else table.locations, sampled=sampled)
+    if isinstance(source, Manifest) and not (is_table(inputs) or hasattr(inputs, "iloc")):
+        table = None  # a list with one manifest stands for that manifest
     paths = list(map(arguments.expanded, texts))
     if client is None and not os.environ.get(ADDRESS_VARIABLE):
         client = latest_local_cluster()
@@ -218,7 +238,7 @@ def submit(
     destination = arguments.destination_of(out, output_format, address or DEFAULT_ADDRESS)
     if annotate and not destination.is_written_here:
         warn("annotate has no effect when the scheduler writes the results")
-    if table is not None and not destination.is_written_here:
+    if is_table(inputs) and not destination.is_written_here:
         warn("the DataFrame's columns are only in to_pandas(); to store them, pass a Manifest with columns")
     identity = RunIdentity.of(paths, _location(destination), (given, destination.output, earlier, tenant))
     cluster = Cluster(address, client=client, pool=pool_of(client) if client else "", tenant=tenant, run=identity)
@@ -235,9 +255,11 @@ def submit(
             annotate=annotate,
             deadline=deadline.astimezone() if deadline else None,
             max_error_share=max_error_share,
-            match=None if table is None else table.rows_for,
+            match=order_of(source) if table is None else table.rows_for,
+            table_columns=table.columns if table else (),
+            is_from_python=True,
         )
-        return _outcome(destination, run(cluster, request), Spellings(texts if request.is_column else ()), table)
+        return _outcome(request, run(cluster, request), table)
 
 
 def _source_of(inputs: object, *, sampled: bool) -> tuple[list[str], list[str] | Manifest]:
@@ -257,8 +279,9 @@ def _location(destination: Destination) -> str:
     return str((destination.file or destination.folder).absolute())
 
 
-def _outcome(destination: Destination, report: Report, spellings: Spellings, table: InputTable | None) -> Run:
+def _outcome(request: Request, report: Report, table: InputTable | None) -> Run:
     """Build the `Run` for a report. If results are missing, raise IncompleteRunError, which carries the `Run`."""
+    destination = request.destination
     out, reasons = _location(destination), list(report.incomplete)
     if report.kept_earlier and report.error_count:
         reasons.append(
@@ -266,35 +289,49 @@ def _outcome(destination: Destination, report: Report, spellings: Spellings, tab
         )
     problem = f"the run is incomplete: {'; '.join(reasons)}" if reasons else ""
     results = None if report.kept_earlier else destination.folder.absolute() / RESULTS_FILE
-    local = partial(_folder_records, results, results and LocalSources().identity(results), problem)
+    check = partial(_check_folder, results, results and LocalSources().identity(results), problem)
+    if destination.is_written_here:
+        read = partial(_folder_results, results, check)
+    else:
+        read = partial(_output_results, out, request.match, report.model_names)
     outcome = Run(
         out=out,
         result_count=report.result_count,
         error_count=report.error_count,
         skipped_count=report.skipped_count,
         jobs=tuple(report.jobs),
-        _spellings=spellings,
         _table=table,
         _folder=results.parent if results and destination.is_written_here else None,
         _count_zone=report.count_zone if results or not destination.is_written_here else "",
         _track_zone=report.track_zone if results or not destination.is_written_here else "",
-        _read=local if destination.is_written_here else partial(_output_records, out),
+        _read=read,
+        _check=check,
     )
     if problem:
         raise IncompleteRunError(problem, outcome)
     return outcome
 
 
-def _folder_records(results: Path | None, version: object, problem: str) -> Records:
+def _check_folder(results: Path | None, version: object, problem: str) -> None:
     if results is not None and LocalSources().identity(results) != version:
         raise FailedPreconditionError(
             f"{results} has changed since this run; give each run its own out, or use read_output for the current rows"
         )
     if problem:
         warn_incomplete(problem)
-    return list if results is None else partial(file_records, results)
 
 
-def _output_records(location: str) -> Records:
-    records = output_records(location)
-    return lambda: records
+@contextmanager
+def _folder_results(results: Path | None, check: Callable[[], None]) -> Iterator[SortedResults]:
+    check()
+    with nullcontext(results) if results else spooled(()) as path, SortedResults(path, read_rows(path.parent)) as table:
+        yield table
+
+
+@contextmanager
+def _output_results(location: str, match: Match | None, given: Mapping[str, str]) -> Iterator[SortedResults]:
+    records = [with_given_model(each, given) for each in output_records(location)]
+    rows = ((key, with_given_model(row, given)) for key, row in (match(records) if match else ()))
+    with spooled(records) as path, SortedResults(path, rows) as table:
+        records.clear()
+        yield table

@@ -11,9 +11,9 @@ from numbers import Real
 
 from zoofleet import Classify, Client, Detect, Output, OutputFormat, Task, Uri, VideoTask
 from zoofleet._catalog import ModelName
+from zoofleet._formats import Format
 from zoofleet._runs.cluster import Cluster
 from zoofleet._runs.destination import Destination
-from zoofleet._runs.formats import Format
 from zoofleet._runs.models import add_models
 from zoofleet._values.tasks import TASK_CLASSES, models_of
 from zoofleet._wire.kinds import kind_of, resolve
@@ -79,7 +79,7 @@ def resolved(cluster: Cluster, tasks: list[VideoTask]) -> list[VideoTask]:
 def destination_of(out: object, output_format: object, address: str) -> Destination:
     """Return the `Destination` for `submit`'s arguments `out` and `output_format`, on the cluster at `address`."""
     if not isinstance(out, Output):
-        return Destination.of(expanded(location_of(out, "out")), _format(output_format), address)
+        return Destination.of(expanded(location_of(out, "out")), format_of(output_format), address)
     if output_format is not None:
         raise _invalid("output_format", output_format, "None if out is an Output, which has its own format")
     return Destination(output=replace(out, uri=to_uri(out.uri)))
@@ -129,10 +129,11 @@ def _model(given: object) -> str:
     return given
 
 
-def _format(given: object) -> Format | None:
-    name = given.name if isinstance(given, OutputFormat) else str(given).upper()
+def format_of(given: object) -> Format | None:
+    """Return the format that the argument `output_format` names, or None if it is None."""
+    name = given.name if isinstance(given, OutputFormat) else str(given).upper().replace("-", "_")
     if given is not None and name not in Format.__members__:
-        raise _invalid("output_format", given, ", ".join(each.value for each in Format))
+        raise _invalid("output_format", given, ", ".join(map(str, Format)))
     return Format.__members__.get(name)
 
 

@@ -21,14 +21,15 @@ from zoofleet._outputs.records import frame_rows, record_of
 from zoofleet._outputs.region_files import region_files
 from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
+from zoofleet._outputs.updates.result_file import ResultFile
 from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._portable import path_of, shell_word
 from zoofleet._runs import count_files
+from zoofleet._runs.datasets import exports
 from zoofleet._runs.destination import Destination
 from zoofleet._runs.earlier_findings import stored_findings
 from zoofleet._runs.folders import copies
 from zoofleet._runs.folders.annotated_video import AnnotatedVideos
-from zoofleet._runs.folders.input_columns import InputColumns, Match
 from zoofleet._runs.models import warn_of_empty_detectors
 from zoofleet._runs.queueing import QueuedJob
 from zoofleet._runs.report import Report, Saved
@@ -141,11 +142,11 @@ def finish_folder(
     destination: Destination,
     report: Report,
     earlier: Unfinished | None,
-    match: Match | None = None,
+    submission: Submission | None = None,
     *,
     merges: bool,
 ) -> None:
-    """After a run, update the output folder's derived files (CSV, Parquet, COCO, counts) and its resume marker.
+    """After a run, sort the output folder's results, and update its derived files and its resume marker.
 
     The resume marker is a file that shows that a run into the folder is unfinished, and `earlier` is the one from
     before this run. The folder's writer must already be closed.
@@ -155,9 +156,12 @@ def finish_folder(
     if report.kept_earlier:
         notice(f"Nothing succeeded, so {destination.file or destination.folder} keeps its earlier results.")
     else:
-        columns = InputColumns.update(destination.folder, match, merges=merges)
-        join = columns.join if columns.rows else None
-        saved = copies.update(destination, client, report.jobs[0].tasks, report.jobs[0].tenant, join)
+        job = report.jobs[0]
+        with ResultFile(destination.folder / RESULTS_FILE, notify=notice) as results:
+            copies.arrange(results, submission.match if submission else None, report.model_names, merges=merges)
+            inputs = submission.identity.inputs if submission else ()
+            datasets = exports.update(destination, client, job, inputs, report, merges=merges)
+        saved = datasets + copies.update(destination, client, job.tasks, job.tenant)
         if destination.copy is None:
             content = _results_phrase(report.result_count, report.skipped_count)
             saved.insert(0, Saved(destination.folder / RESULTS_FILE, content))

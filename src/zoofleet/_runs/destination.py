@@ -8,24 +8,18 @@ from pathlib import Path
 from typing import Final
 
 from zoofleet import Output, OutputFormat
+from zoofleet._formats import Format, Place
 from zoofleet._outputs.delta.log_copy import LOG
 from zoofleet._outputs.updates.earlier_outputs import folder_of_file
 from zoofleet._portable import path_of, slashed
-from zoofleet._runs.formats import Format
 from zoofleet._terminal.console import warn
 from zoofleet._wire.credentials import is_loopback
 from zoofleet._wire.locations import is_uri, to_uri
 from zoofleet.errors import FailedPreconditionError, UsageError
 
-_FILES: Final = {".csv": Format.CSV, ".parquet": Format.PARQUET, ".jsonl": Format.JSONL}
-_SUFFIXES: Final = _FILES | {".json": Format.COCO, ".delta": Format.DELTA, ".tsv": Format.CSV, ".xlsx": Format.CSV}
 _REMOTE_TABLE: Final = (
     "the scheduler writes Delta tables, and it runs on another machine; pass a bucket as --out, such as "
     "s3://bucket/table, or a folder of that machine as --output-uri"
-)
-_NO_CSV: Final = (
-    "--output-format csv needs a local --out folder, without --output-uri or --detach; to convert a job or an output "
-    "afterwards, run 'zoofleet jobs results NAME --out results.csv'"
 )
 
 
@@ -41,7 +35,7 @@ class Destination:
         folder: the folder of `--out` on this machine, or its default.
         output: the output that the scheduler writes. None if the results stay with the job, or the client writes them.
         is_written_here: whether the client writes `folder`.
-        copy: the format of the client's converted copy of `results.jsonl`. None for no copy.
+        copy: the format of the client's converted copy of `results.jsonl`, or of its dataset. None for no copy.
         file: the path of that copy if `--out` names a file. `folder` is then next to it.
         is_local_table: whether `output` is a Delta table that the scheduler writes to `folder` on this machine.
     """
@@ -76,8 +70,12 @@ class Destination:
         uri = output_uri or ("" if is_local else out)
         if not (uri or detach or form is Format.DELTA):
             return cls.local(out, form)
-        if form is Format.CSV:
-            raise UsageError(_NO_CSV)
+        if form is not None and Place.CLUSTER not in form.places:
+            options = f"--out dataset --output-format {form}" if form.is_dataset else f"--out {form.copy_name}"
+            raise UsageError(
+                f"--output-format {form} needs a local --out folder, without --output-uri or --detach; to convert a "
+                f"job or an output afterwards, run 'zoofleet jobs results NAME {options}'"
+            )
         folder, form = Path(path_of(out) if is_local else "out"), form or Format.JSONL
         if not uri and form is not Format.DELTA:
             return cls(folder)
@@ -100,15 +98,19 @@ class Destination:
         if (named := file_format(out)) and form in (None, named):
             return cls(folder_of_file(path), is_written_here=True, copy=named, file=path)
         if path.is_file():
-            raise UsageError(
-                f"the output {out!r} is a file; accepted: a folder, or a {', '.join(_FILES)} file of that format"
-            )
+            suffixes = ", ".join(each.suffixes[0] for each in Format.at(Place.FILE))
+            raise UsageError(f"the output {out!r} is a file; accepted: a folder, or a {suffixes} file of that format")
         _warn_if_named_like_a_file(out, form or Format.JSONL)
         if (path / LOG).is_dir():
             warn(f"{path} has a Delta table, which this run does not update; add --output-format delta")
         elif (path / "_job.json").exists():
             warn(f"{path} has the parts of another job, which stay beside this run's results; use another folder")
         return cls(path, is_written_here=True, copy=None if form is Format.JSONL else form)
+
+    @property
+    def dataset(self) -> Format | None:
+        """The format of the dataset that the client writes to `folder`. None if it writes none."""
+        return self.copy if self.copy is not None and self.copy.is_dataset else None
 
     @property
     def is_table(self) -> bool:
@@ -134,13 +136,13 @@ class Destination:
 def file_format(out: str) -> Format | None:
     """Return the format of the single file that the local output `out` names, or None if it names a folder."""
     path = Path(path_of(out))
-    named = _FILES.get(path.suffix.lower())
+    named = Format.of_file(path.suffix)
     # Earlier releases created folders even for names such as `out.csv`, so an existing folder is still a folder.
     return None if named is None or path.is_dir() or slashed(out).endswith("/") else named
 
 
 def _warn_if_named_like_a_file(out: str, form: Format) -> None:
-    meant = _SUFFIXES.get(Path(out).suffix.lower())
+    meant = next((each for each in Format if Path(out).suffix.lower() in each.suffixes), None)
     if meant is not None and not meant is form is Format.DELTA:
         advice = "see --output-format" if meant is form else f"add --output-format {meant.value}"
         if meant is Format.CSV:

@@ -6,9 +6,10 @@ import os
 import sys
 import warnings
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from datetime import tzinfo
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
@@ -16,18 +17,20 @@ from zoofleet import Client, Result
 from zoofleet._client.client import result_batches, tracking_tasks, video_frames
 from zoofleet._client.incomplete import collected_warnings
 from zoofleet._client.outputs import NO_TRACKS, counted_records, stored_objects, with_reader
+from zoofleet._formats import Format, Place, format_names
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.count_tables import event_rows, write_csv
 from zoofleet._outputs.json_lines import json_line
 from zoofleet._outputs.records import frame_record, frame_rows, record_of
+from zoofleet._outputs.row_order import SortedResults
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE, folder_of_file
 from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._portable import path_of
 from zoofleet._runs.collecting import collect, ended_job, finish_folder
+from zoofleet._runs.datasets.exports import check_job
 from zoofleet._runs.destination import Destination
 from zoofleet._runs.folders import copies
 from zoofleet._runs.folders.writer import ResultWriter
-from zoofleet._runs.formats import Format
 from zoofleet._runs.interrupts import interruptible
 from zoofleet._runs.queueing import QueuedJob
 from zoofleet._runs.report import Report
@@ -55,6 +58,8 @@ def save_job(
     job, report, earlier = client.get_job(name), Report(), Unfinished.read(destination.folder)
     if not copies.can_write(destination, job.tasks):
         destination = replace(destination, copy=None)
+    if destination.dataset:
+        check_job(client, destination, job)
     if destination.file is not None:
         check_is_replaceable(destination.file)
         if job.is_second_run:
@@ -86,7 +91,7 @@ def print_job(client: Client, name: str, form: Format, *, follow: bool) -> Repor
     else:
         batches = result_batches(client, name, follow=follow)
         records = (record_of(Result.from_proto(each)) for batch in batches for each in batch)
-    _print(_counted(records, report), form)
+    _print(_counted(records, report), form, is_sorted=False)
     report.add_job(ended_job(client, name) if follow else replace(job, output=None))
     return _announced(report)
 
@@ -104,15 +109,17 @@ def export_output(location: str, form: Format, destination: Destination | None) 
     target = None if destination is None else _export_target(location, form, destination)
 
     def export(reader: OutputReader, name: str) -> None:
+        is_sorted = reader.is_in_input_order or not (name in ("", RESULTS_FILE) or name.startswith("part-"))
         if target is None:
-            _print(_counted(_records(reader.scan(name), form), report), form)
+            _print(_counted(_records(reader.scan(name), form), report), form, is_sorted=is_sorted)
         else:
             is_beside = os.path.realpath(target.parent) == os.path.realpath(path_of(location))
             tables = reader.scan(name) if is_beside else _warning_of_files(reader.scan(name), location)
-            report.saved.append(copies.save(target, form, lambda file: _write(reader, tables, form, file, report)))
+            write = partial(_write, reader, tables, form, report, is_sorted=is_sorted)
+            report.saved.append(copies.save(target, form, write))
 
-    with _reporting(report):
-        with_reader(location, None, export)
+    with reporting(report):
+        with_reader(location, None, export, as_table=True)
     if target is None or is_read_by_script():
         return _announced(report)
     report.print_failures()
@@ -130,7 +137,7 @@ def print_events(name: str, client: Client | None, zone: tzinfo) -> Report:
     if client is not None:
         columns, rows = event_rows(_job_rows(client, name, report), zone)
     else:
-        with _reporting(report):
+        with reporting(report):
             columns, rows = with_reader(
                 name, None, lambda *found: event_rows(_counted(counted_records(*found), report), zone)
             )
@@ -151,7 +158,7 @@ def print_objects(name: str, client: Client | None, zone: tzinfo) -> Report:
         return stored_objects(reader, _counted(counted_records(reader, file, KEYS), report), zone)
 
     if client is None:
-        with _reporting(report):
+        with reporting(report):
             rows = with_reader(name, KEYS, read)
     elif tasks := tracking_tasks(client, name):
         tracks = StoredTracks()
@@ -173,7 +180,7 @@ def _job_rows(client: Client, name: str, report: Report) -> Iterator[Record]:
 
 
 @contextmanager
-def _reporting(report: Report) -> Iterator[None]:
+def reporting(report: Report) -> Iterator[None]:
     """Print the warnings of a block that reads an output, and note in `report` why the output is incomplete."""
     with (
         collected_warnings() as reasons,
@@ -191,9 +198,10 @@ def output_records(location: str) -> list[Record]:
 
 
 def _export_target(location: str, form: Format, destination: Destination) -> Path:
-    if form not in (Format.CSV, Format.JSONL, Format.PARQUET):
-        raise UsageError(f"an output cannot be converted to {form.value}; accepted: csv, jsonl, parquet")
-    target = destination.file or destination.folder / f"results.{form.value}"
+    if Place.FILE not in form.places:
+        accepted = ", ".join(format_names(Place.FILE | Place.DATASET))
+        raise UsageError(f"an output cannot be converted to {form}; accepted: {accepted}")
+    target = destination.file or destination.folder / form.copy_name
     source, results = os.path.realpath(path_of(location)), target.with_name(RESULTS_FILE)
     is_own_copy = target != results and source in map(os.path.realpath, (target.parent, results))
     is_among_results = (destination.file is None or target == results) and results.exists() and not is_own_copy
@@ -215,7 +223,9 @@ def _warning_of_files(tables: Iterable[pa.Table], location: str) -> Iterator[pa.
         warn(f"label maps and flows are not copied; their paths in the results are still relative to {location}")
 
 
-def _write(reader: OutputReader, tables: Iterable[pa.Table], form: Format, file: BinaryIO, report: Report) -> int:
+def _write(
+    reader: OutputReader, tables: Iterable[pa.Table], form: Format, report: Report, file: BinaryIO, *, is_sorted: bool
+) -> int:
     from zoofleet._outputs.parquet_copy import write_tables
 
     def counted_tables() -> Iterator[pa.Table]:
@@ -229,20 +239,30 @@ def _write(reader: OutputReader, tables: Iterable[pa.Table], form: Format, file:
     folder = Path(file.name).parent
     if form is Format.PARQUET:
         return write_tables(reader, counted_tables(), file, folder)
-    if form is Format.JSONL:
-        return copies.write_lines((json_line(each).encode() for each in _records(counted_tables(), form)), file)
-    with copies.spooled(_records(counted_tables()), folder) as path:
-        return copies.write_copy(path, form, file, _OTHER_FORMATS)
+    return _convert(_records(counted_tables(), form), form, file, folder, is_sorted=is_sorted)
 
 
-def _print(records: Iterable[Record], form: Format) -> None:
+def _print(records: Iterable[Record], form: Format, *, is_sorted: bool) -> None:
+    if Place.STDOUT not in form.places:
+        printable = " and ".join(format_names(Place.STDOUT))
+        raise UsageError(f"--output-format {form} needs --out; {printable} can be printed")
     if form is Format.JSONL:
         sys.stdout.writelines(map(json_line, records))
-    elif form is Format.CSV:
-        with copies.spooled(records) as path:  # writing CSV takes two passes, and the source may grow between them
-            copies.write_copy(path, form, sys.stdout.buffer, _OTHER_FORMATS)
     else:
-        raise UsageError(f"--output-format {form.value} needs --out; jsonl and csv can be printed")
+        _convert(records, form, sys.stdout.buffer, None, is_sorted=is_sorted)
+
+
+def _convert(records: Iterable[Record], form: Format, file: BinaryIO, folder: Path | None, *, is_sorted: bool) -> int:
+    """Write records as one file, and sort them by name unless they already have their order."""
+    # Writing can take two passes, and the source may grow between them.
+    with copies.spooled(records, folder) as path, ExitStack() as stack:
+        lines = partial(_lines, path) if is_sorted else stack.enter_context(SortedResults(path)).lines
+        return copies.write_copy(lines, form, file, folder, _OTHER_FORMATS)
+
+
+def _lines(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        yield from file
 
 
 def _records(tables: Iterable[pa.Table], form: Format | None = None) -> Iterator[Record]:

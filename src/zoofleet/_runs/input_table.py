@@ -1,20 +1,26 @@
-"""A DataFrame as the input of `zoofleet.submit`: finds its column of files, and adds its columns to the results."""
+"""A list, Series or DataFrame as the input of `zoofleet.submit`, whose rows come back with their results."""
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from glob import has_magic, iglob
 from typing import TYPE_CHECKING, Any, Final
 
+from zoofleet._client.data_frames import copied_frame, image_column_of, is_table
+from zoofleet._media.discovery import FileKind, kind_of
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.data_frames import data_frame
-from zoofleet._outputs.flat_table import Records
+from zoofleet._outputs.input_rows import POSITION, InputRow, key_of
 from zoofleet._outputs.records import json_columns
-from zoofleet._runs.arguments import locations_of
-from zoofleet._runs.folders.input_columns import InputColumns, Rows, key_of
+from zoofleet._outputs.row_order import SortedResults
+from zoofleet._runs.arguments import expanded, locations_of
 from zoofleet._runs.spellings import Spellings
+from zoofleet._wire.locations import is_uri
 from zoofleet._wire.logins import without_login
-from zoofleet.errors import InvalidArgumentError
+from zoofleet._wire.sources import LocalSources, folder_uri
+from zoofleet.errors import InvalidMediaError
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -22,91 +28,130 @@ if TYPE_CHECKING:
 _EMPTY_CELL: Final = "(empty cell)"
 """The placeholder path for a row with an empty cell. The row then fails like a missing file."""
 
-
-def is_table(inputs: object) -> bool:
-    """Return whether an argument is a pandas DataFrame, or a table that converts to one, as in Polars and Arrow."""
-    return len(getattr(inputs, "shape", ())) == 2 and (hasattr(inputs, "iloc") or hasattr(inputs, "to_pandas"))
+_NAME_KEYS: Final = ("item", "video")
 
 
 class InputTable:
-    """A user's DataFrame, or a similar table, in which each row names one input file or URL.
+    """A user's sequence or table, in which each row names one input file, folder, glob or URL.
 
     Args:
-        table: a table for which `is_table` is true. It is copied, so later changes to it have no effect.
-        image_column: its column of paths or URLs. None to find it by its name, as in a manifest.
+        inputs: a list, a Series or another column, or a table for which `is_table` is true. It is copied, so later
+            changes to it have no effect.
+        image_column: a table's column of paths or URLs. None to find it by its name, as in a manifest.
 
     Attributes:
-        locations: the values of that column as text.
+        locations: the paths and URLs as text.
+        columns: the names of a table's other columns.
 
     Raises:
         InvalidArgumentError: that column is missing or has other values, or two columns have the same name.
     """
 
-    def __init__(self, table: Any, image_column: str | None) -> None:
-        self._frame: pd.DataFrame = table.copy() if hasattr(table, "iloc") else table.to_pandas()
-        self._frame.columns = names = list(map(str, self._frame.columns))
-        if repeated := sorted({name for name in names if names.count(name) > 1}):
-            raise InvalidArgumentError(f"inputs has several columns named {repeated[0]!r}; rename one", "inputs")
-        column = _image_column(names, image_column)
-        cells = self._frame[column].astype(object)
-        self.locations = locations_of(cells.mask(cells.isna() | cells.eq(""), _EMPTY_CELL), f"inputs[{column!r}]")
+    def __init__(self, inputs: Any, image_column: str | None = None) -> None:
+        self._frame: pd.DataFrame | None = None
+        self._is_data_frame = is_table(inputs)
+        self.columns: list[str] = []
+        if self._is_data_frame:
+            self._frame = frame = copied_frame(inputs, "inputs")
+            column = image_column_of(list(frame.columns), image_column, "inputs")
+            cells = frame[column].astype(object)
+            self.locations = locations_of(cells.mask(cells.isna() | cells.eq(""), _EMPTY_CELL), f"inputs[{column!r}]")
+            self.columns = [name for name in frame.columns if name != column]
+        else:
+            self.locations = locations_of(inputs, "inputs")
+            if hasattr(inputs, "iloc"):
+                self._frame = inputs.to_frame().iloc[:, :0].copy()
 
-    def rows_for(self, records: Iterable[Record]) -> Rows:
-        """Return the table's rows for the files of the result `records`, keyed by `key_of` of each record.
+    def rows_for(self, records: Iterable[Record]) -> Iterator[InputRow]:
+        """Yield the table's rows for the files of the result `records`, in the table's order.
 
-        Each row is a dict of the table's columns, ready to be merged into a record.
+        A row that names a folder or glob is repeated for each of its files. A skipped file gets an error per model.
         """
-        frame, positions = self._frame, defaultdict(list)
-        if all(name is not None and name not in frame.columns for name in frame.index.names):
-            frame = frame.reset_index()  # an index with a name is one of the user's columns
+        positions: dict[str, list[int]] = defaultdict(list)
         for position, location in enumerate(self.locations):
             positions[location].append(position)
-        names, cells = list(map(str, frame.columns)), frame.astype(object).where(frame.notna(), None).to_numpy()
-        rows: dict[str, list[Record]] = {}
-        spellings = Spellings(self.locations)
-        for record in (each for each in records if key_of(each) not in rows):
+        spellings, seen = Spellings(self.locations), set[str]()
+        found: dict[int, list[InputRow]] = defaultdict(list)
+        unlisted: list[Record] = []
+        models: dict[tuple[Any, Any], None] = {}
+        for record in records:
+            models[record.get("model"), record.get("model_name")] = None
+            if (key := key_of(record)) in seen:
+                continue
+            seen.add(key)
             name = "video" if record.get("video") else "item"
-            for spelled in spellings.apply([record]):
-                for position in positions.get(spelled[name], ()):
-                    values = (each.tolist() if hasattr(each, "tolist") else each for each in cells[position])
-                    location = spelled[name]
-                    values = (
-                        without_login(each) if isinstance(each, str) and each == location else each for each in values
-                    )
-                    row = {name: without_login(location)} | json_columns(dict(zip(names, values, strict=True)))
-                    rows.setdefault(key_of(record), []).append(row)
-        return rows
+            places = [place for each in spellings.apply([record]) for place in positions.get(each[name], ())]
+            if not places:
+                unlisted.append({name: record[name], "source": record.get("source")})
+            # Repeating a video's rows would double its counts, so only a DataFrame, which may add columns, does that.
+            for place in places[:1] if name == "video" and not self._is_data_frame else places:
+                given = without_login(self.locations[place])
+                found[place].append((key, {} if given == record[name] else {name: given}))
+        others = {place: location for place, location in enumerate(self.locations) if place not in found}
+        for place, record in _in_folders(others, unlisted):
+            found[place].append((key_of(record), {}))
+        for place, values in enumerate(self._values()):
+            for row_key, name_in_row in found.get(place) or _skipped(self.locations[place], models):
+                yield row_key, name_in_row | values | {POSITION: place}
 
-    def data_frame(self, records: Records, stored: InputColumns) -> pd.DataFrame:
-        """Left-join the input table with the results, keeping the table's order and index.
+    def _values(self) -> Iterator[Record]:
+        """Yield each row's columns, ready to be merged into a record."""
+        if (frame := self._frame) is not None and all(
+            each is not None and each not in frame for each in frame.index.names
+        ):
+            frame = frame.reset_index()  # an index with a name is one of the user's columns
+        if frame is None:
+            yield from ({} for _ in self.locations)
+            return
+        names, cells = list(map(str, frame.columns)), frame.astype(object).where(frame.notna(), None).to_numpy()
+        for location, row in zip(self.locations, cells, strict=True):
+            values = (each.tolist() if hasattr(each, "tolist") else each for each in row)
+            values = (without_login(each) if isinstance(each, str) and each == location else each for each in values)
+            yield json_columns(dict(zip(names, values, strict=True)))
 
-        An input row is repeated for each of its result rows. Results without an input row, such as those of earlier
-        runs, are appended with None as their index.
+    def data_frame(self, results: SortedResults) -> pd.DataFrame:
+        """Join the input with its results, keeping its order and any index.
+
+        An input row is repeated for each of its result rows. Only a DataFrame keeps the rows without results. Results
+        without an input row, such as those of earlier runs, are appended, with None if the input has an index.
         """
         import pandas as pd
 
-        spellings, locations = Spellings(self.locations), set(self.locations)
+        spellings = Spellings(self.locations)
 
-        def split(*, is_named: bool) -> Iterator[Record]:
-            spelled = spellings.apply(records())
-            return (each for each in spelled if ((each.get("video") or each["item"]) in locations) == is_named)
+        def listed() -> Iterator[Record]:
+            for result, position, added in results.placed():
+                if position is not None:
+                    yield result | {key: added[key] for key in _NAME_KEYS if key in added} | {POSITION: position}
 
-        joined = self._joined(data_frame(lambda: split(is_named=True)))
-        others = data_frame(lambda: stored.join(split(is_named=False)))
+        def unlisted() -> Iterator[Record]:
+            return spellings.apply(each.result | each.added for each in results.placed() if each.position is None)
+
+        joined, others = self._joined(data_frame(listed)), data_frame(unlisted)
         if others.empty:
             return joined
-        index = pd.Index([*joined.index, *[None] * len(others)], object, name=joined.index.name, tupleize_cols=False)
+        if self._frame is None:
+            start = int(joined.index.max()) + 1 if len(joined) else 0
+            index = joined.index.append(pd.RangeIndex(start, start + len(others)))
+        else:
+            index = pd.Index(
+                [*joined.index, *[None] * len(others)], object, name=joined.index.name, tupleize_cols=False
+            )
         return pd.concat([joined, others], ignore_index=True).set_axis(index)
 
     def _joined(self, results: pd.DataFrame) -> pd.DataFrame:
         import pandas as pd
 
-        inputs = pd.DataFrame({"item": self.locations}, dtype=object).reset_index(names="input")
-        found = pd.DataFrame({"item": results["item"]}, dtype=object).reset_index(names="result")
-        pairs = inputs.merge(found, "left", "item")
+        found = pd.DataFrame({"input": results.pop(POSITION) if len(results) else []}, dtype=int)
+        pairs = pd.DataFrame({"input": range(len(self.locations))}).merge(found.reset_index(names="result"), "left")
+        if not self._is_data_frame:
+            pairs = pairs.dropna()  # this leaves gaps in a list's index, so that it still aligns with the list
+        right = results.reindex(pairs["result"].fillna(-1).astype(int)).set_axis(pairs.index)  # -1 gives missing values
+        if (lacking := pairs["result"].isna()).any():
+            right.loc[lacking, "item"] = [self.locations[each] for each in pairs["input"][lacking]]
+        if self._frame is None:
+            return right
         left = self._frame.iloc[pairs["input"]]
-        right = results.reindex(pairs["result"].fillna(-1).astype(int))  # the position -1 gives missing values
-        right["item"] = pd.array(pairs["item"].to_numpy(), dtype=results["item"].dtype)
         for name in left.columns.intersection(right.columns):
             new = f"input_{name}"
             while new in left or new in right:
@@ -115,21 +160,29 @@ class InputTable:
         return pd.concat([left.reset_index(drop=True), right.reset_index(drop=True)], axis=1).set_axis(left.index)
 
 
-def _image_column(names: list[str], chosen: str | None) -> str:
-    from zoofleet._inputs.formats.columns import positions  # the package is slow to import
+def _in_folders(locations: Mapping[int, str], records: Sequence[Record]) -> Iterator[tuple[int, Record]]:
+    """Yield each record whose file is in one of the folders or globs among `locations`, with the first one's index."""
+    sources, places = LocalSources(), dict[str, int]()
+    for place, path in ((place, expanded(each)) for place, each in locations.items() if records and not is_uri(each)):
+        if os.path.isdir(path):  # noqa: PTH112 - never raises
+            places.setdefault(folder_uri(os.path.realpath(path)), place)
+        elif has_magic(path):
+            for match in iglob(path, recursive=True):  # noqa: PTH207 - as the shell does it
+                places.setdefault(sources.uri(match), place)
+    for record in records if places else ():
+        source = sources.uri(record["video"]) if "video" in record else (record["source"] or "").partition(" ")[0]
+        parents = (source[: end + 1] for end, character in enumerate(source) if character == "/")
+        if found := [places[each] for each in (source, *parents) if each in places]:
+            yield min(found), record
 
-    listed = ", ".join(map(repr, names[:30]))
-    if chosen is not None and str(chosen) not in names:
-        raise InvalidArgumentError(f"image_column is {chosen!r}; accepted: one of {listed}", "image_column")
-    found = positions(names)
-    if "uri2" in found:
-        raise InvalidArgumentError(
-            f"inputs has the column {names[found['uri2']]!r}, but only a manifest can name pairs of images; save the "
-            "table as a file and pass its path, or rename the column",
-            "inputs",
+
+def _skipped(location: str, models: Iterable[tuple[Any, Any]]) -> Iterator[InputRow]:
+    """Yield an error for each model if `location` is a file that runs skip, so that its row keeps its place."""
+    if kind_of(location) in (FileKind.IMAGE, FileKind.VIDEO, None) or not os.path.isfile(expanded(location)):  # noqa: PTH113
+        return
+    error = {"type": InvalidMediaError.__name__, "message": "the file was skipped, because it is not an image or video"}
+    for model, model_name in models:
+        yield (
+            None,
+            {"item": location, "model": model, **({"model_name": model_name} if model_name else {}), "error": error},
         )
-    if chosen is None and "uri" not in found and len(names) != 1:
-        raise InvalidArgumentError(
-            f"inputs has no column named path, url or file; pass image_column to choose one of {listed}", "image_column"
-        )
-    return names[found.get("uri", 0)] if chosen is None else str(chosen)

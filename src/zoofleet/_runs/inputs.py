@@ -25,7 +25,8 @@ from zoofleet._wire.logins import without_login
 from zoofleet._wire.sources import LocalSources, shortened, unpinned
 from zoofleet.errors import UsageError
 
-_LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
+LIST_SUFFIXES: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz"})
+_LISTS: Final = LIST_SUFFIXES | {".tar", ".tgz"}
 _HEIF_SUFFIXES: Final = frozenset({".avif", ".heic", ".heif", ".hif"})
 
 
@@ -76,7 +77,7 @@ def manifest_among(paths: Sequence[str], *, sampled: bool) -> str:
     lists = [path for path in paths if _is_list(path)]
     if len(paths) == 1:
         (path,) = paths
-        if is_uri(path) and not _is_web(path) and not (lists or suffix_of(path) or unpinned(path) != path):
+        if is_uri(path) and not is_web(path) and not (lists or suffix_of(path) or unpinned(path) != path):
             return f"{path}/"
         return path if lists or (is_uri(path) and (_names_videos(path) or (sampled and not _is_still(path)))) else ""
     if lists and (len(lists) == len(paths) or any(map(is_uri, lists))):
@@ -152,12 +153,13 @@ def uri_id(uri: str, room: int = 0) -> str:
     return shortened(without_login(uri), MAX_ITEM_ID_BYTES - room)
 
 
-def _is_web(location: str) -> bool:
+def is_web(location: str) -> bool:
+    """Return whether a location is an HTTP or HTTPS URL."""
     return location.lower().startswith(("http:", "https:"))
 
 
 def _suffix(location: str) -> str:
-    return suffix_of(re.split("[?#]", location)[0] if _is_web(location) else unpinned(location))
+    return suffix_of(re.split("[?#]", location)[0] if is_web(location) else unpinned(location))
 
 
 def _names_videos(location: str) -> bool:
@@ -189,7 +191,7 @@ def _without_videos(named: Iterable[str]) -> str:
 def _is_list(location: str) -> bool:
     if not is_uri(location):
         return _suffix(location) in _LISTS and not Path(location).is_dir()
-    is_folder = not _is_web(location) and (location.endswith("/") or "*" in location or "?" in unpinned(location))
+    is_folder = not is_web(location) and (location.endswith("/") or "*" in location or "?" in unpinned(location))
     return is_folder or _suffix(location) in _LISTS or has_braces(location)
 
 

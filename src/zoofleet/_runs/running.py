@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -15,6 +16,7 @@ from zoofleet._portable import shell_word
 from zoofleet._runs import kept_jobs, markers
 from zoofleet._runs.cluster import Cluster
 from zoofleet._runs.collecting import await_output, collect, finish_folder
+from zoofleet._runs.column_names import clash_warning
 from zoofleet._runs.disk_estimate import disk_warning
 from zoofleet._runs.interrupts import cancelled_on_interrupt, interruptible
 from zoofleet._runs.models import announce, warn_of_empty_detectors
@@ -46,6 +48,8 @@ def run(cluster: Cluster, request: Request) -> Report:
     if warning := disk_warning(submission):
         warn(warning)
     model_names = announce(cluster, request.models, submission.video_tasks)
+    if warning := clash_warning(cluster, request):
+        (partial(warnings.warn, stacklevel=3) if request.is_from_python else warn)(warning)
     with cluster.connect() as client, cluster.reporting_devices(submission.tasks):
         runner = _Runner(cluster, client, submission, model_names)
         if submission.detach:
@@ -130,7 +134,7 @@ class _Runner:
         except _CannotResumeError as error:
             notice(f"Starting again: {error}.")
             report = self._write_folder(marker, Resumed())
-        finish_folder(client, self._destination, report, earlier, submission.match, merges=submission.merges)
+        finish_folder(client, self._destination, report, earlier, submission, merges=submission.merges)
         if not report.kept_earlier:
             items = submission.files.items if submission.merges else ()
             answers = Answers(submission.tasks, report.model_names, is_joined=report.is_joined)
@@ -215,6 +219,6 @@ class _Runner:
                 if is_read_by_script()
                 else "To continue, repeat the run."
             )
-        elif report.error_count and not self._submission.merges:
+        elif 0 < report.error_count < report.result_count + report.skipped_count and not self._submission.merges:
             out = shell_word(self._destination.file or self._destination.folder)
             notice(f"To retry only the failed items, repeat the run with --skip-done {out}")

@@ -11,13 +11,15 @@ from typing import Final, TypedDict
 
 from zoofleet import Manifest, Output, Task, VideoTask
 from zoofleet._client.skip_done import AnnotatedOutput, local_outputs
+from zoofleet._formats import Format
+from zoofleet._outputs.input_rows import Match
 from zoofleet._outputs.updates.earlier_outputs import folder_of_file
 from zoofleet._outputs.updates.merged_results import is_among
 from zoofleet._portable import path_of
 from zoofleet._runs.cluster import Cluster
+from zoofleet._runs.datasets.exports import dataset_inputs
 from zoofleet._runs.destination import Destination
 from zoofleet._runs.folders.copies import can_write
-from zoofleet._runs.folders.input_columns import Match
 from zoofleet._runs.folders.writer import ResultWriter
 from zoofleet._runs.identity import RunIdentity
 from zoofleet._runs.inputs import Selection, are_clips, are_drawable, choose
@@ -54,7 +56,9 @@ class Request:
             `is_column`.
         models: each task's model as the user wrote it.
         tasks: the tasks, whose model files have already been added to the cluster.
-        match: finds the rows of an input DataFrame for results. None for other inputs.
+        match: finds the rows of an input list or DataFrame for results. None to sort the results by name.
+        table_columns: the other columns of an input DataFrame.
+        is_from_python: whether the caller can get the results as a DataFrame.
     """
 
     identity: RunIdentity
@@ -73,17 +77,21 @@ class Request:
     retries: int | None = None
     detach: bool = False
     match: Match | None = None
+    table_columns: Sequence[str] = ()
+    is_from_python: bool = False
 
     @property
     def annotates_images(self) -> bool:
         """Whether results are drawn on the input images.
 
-        They are by default, unless a task computes embeddings or the output is a single file. They never are if all
-        tasks classify clips, or all return raw tensors.
+        They are by default, unless a task computes embeddings or the output is a single file or a dataset. They never
+        are if all tasks classify clips, or all return raw tensors.
         """
         tasks = [each.task for each in self.tasks]
         embeds = any(getattr(getattr(task, "crop_task", None) or task, "embed", False) for task in tasks)
-        by_default = self.annotate_limit is not None or not (embeds or self.destination.file)
+        by_default = self.annotate_limit is not None or not (
+            embeds or self.destination.file or self.destination.dataset
+        )
         return (by_default if self.annotate is None else self.annotate) and not are_clips(tasks) and are_drawable(tasks)
 
 
@@ -113,7 +121,7 @@ class Submission:
         video_tasks: the same tasks for videos that are analyzed frame by frame.
         merges: whether the results are merged into the earlier ones in the destination's folder.
         annotate_limit: the maximum number of annotated images. None for no limit.
-        match: finds the rows of an input DataFrame for results. None for other inputs.
+        match: as in `Request`.
     """
 
     identity: RunIdentity
@@ -196,6 +204,8 @@ def prepare(cluster: Cluster, request: Request) -> Submission:
     tasks = named_for_output(cluster, tasks, request.models, destination, merges=merges)
     outputs = [destination.folder, *earlier, *([_local_path(output.uri)] if output else [])]
     found = choose(inputs, tasks, outputs, sampled=request.sampled, is_column=request.is_column)
+    if destination.dataset:
+        found = dataset_inputs(cluster, destination, tasks, inputs, found)
 
     done: list[str | os.PathLike[str]] = [*skip_done]
     if not isinstance(inputs, Manifest):
@@ -239,7 +249,7 @@ def _earlier_output(location: str, destination: Destination) -> str:
     folder = folder_of_file(_local_path(location))
     if folder.is_dir() or is_among(destination.folder, [folder]):
         return str(folder)
-    if location.lower().endswith((".csv", ".parquet")) and _local_path(location).is_file():
+    if Format.of_file(location) not in (None, Format.JSONL) and _local_path(location).is_file():
         raise NotFoundError(
             f"cannot read the earlier output {location!r} (--skip-done): its folder {folder} is missing; restore "
             "that folder, or pass the file as --out too"

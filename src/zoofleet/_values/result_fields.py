@@ -250,6 +250,9 @@ FLAW_FIELDS: Final = (Field("damaged_footage", "bool"), AFTER_TIME_JUMP)
 NEEDED_RATE: Final = "needed_frames_per_second"
 """The key under which a video's last line in a local `results.jsonl` keeps that value, if it is not 0."""
 
+GIVEN_MODEL: Final = "given_model"
+"""The key under which local results have their model as the user wrote it, such as `best.onnx`."""
+
 CAMERA_FIELDS: Final = (
     Field("stream", "string"),
     Field("time", "timestamp"),
@@ -285,7 +288,7 @@ OBJECT_ARRAYS: Final = {each.key: each.array for each in ANSWER_FIELDS if each.a
 
 RESERVED_KEYS: Final = frozenset(FIELDS).union(
     ("results", "files", "annotated", "annotation_error", "manifest", "image_id"),  # in `--out` folders and COCO
-    (NEEDED_RATE,),
+    (NEEDED_RATE, GIVEN_MODEL),
     (each.key for each in (EVENTS_LOST, *FLAW_FIELDS)),
     ("_checkpoint", "_key", "_job", "_job_time", "_manifest", "_types"),
 )

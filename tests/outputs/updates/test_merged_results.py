@@ -195,10 +195,17 @@ def photos(folder, version, count=3):
         ([record("sku-1", **SKU)], [record("sku-2", source="file:///b/1.jpg")], False),
     ],
 )
-def test_moved_and_copied_files_cause_a_warning(old, new, warns):
+def test_copied_files_cause_a_warning(old, new, warns, monkeypatch):
+    monkeypatch.setattr("zoofleet._outputs.updates.merging.may_exist", lambda _: True)
     earlier, later = ("".join(json.dumps(each) + "\n" for each in records).encode() for records in (old, new))
     merge(io.BytesIO(earlier + later), io.BytesIO(), run := Run(len(earlier), is_complete=True))
     assert ["file:///a/" in each and "--skip-done" in each for each in run.warnings] == [True] * warns
+
+
+@pytest.mark.parametrize(("version", "is_moved"), [("9-1", True), ("9-2", False), ("8-1", False)])
+def test_a_file_that_is_gone_has_moved_only_if_its_size_and_time_reappear(tmp_path, version, is_moved):
+    old, new = photos("a", "9-1", 1), photos("b", version, 1)
+    assert merged(tmp_path, old, new) == (new if is_moved else old + new)
 
 
 _TERMINATED = """

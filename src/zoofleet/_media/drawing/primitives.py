@@ -45,7 +45,7 @@ ACCENT: Final[Color] = (64, 160, 255)
 SHADOW: Final = (*DARK, 130)
 
 _HEAD, _LEFT, _RIGHT, _MIDDLE = (90, 230, 110), (255, 150, 40), (50, 170, 255), (240, 240, 245)
-_PERSON_SKELETON: Final[tuple[tuple[int, int, Color], ...]] = (
+PERSON_SKELETON: Final[tuple[tuple[int, int, Color], ...]] = (
     *((a, b, _HEAD) for a, b in [(0, 1), (0, 2), (1, 2), (1, 3), (2, 4), (3, 5), (4, 6)]),
     *((a, b, _MIDDLE) for a, b in [(5, 6), (11, 12), (5, 11), (6, 12)]),
     *((a, b, _LEFT) for a, b in [(5, 7), (7, 9), (11, 13), (13, 15)]),
@@ -210,7 +210,7 @@ def draw_keypoints(canvas: Image.Image, points: Float32, visible: Bool, color: C
     draw = ImageDraw.Draw(layer)
     # Clip distant points, which would overflow Pillow's coordinates. Anything outside the image is cut off anyway.
     at = [tuple(2 * (np.clip(p, -2 * limit, 3 * limit) - low)) for p in points]
-    bones = [b for b in _PERSON_SKELETON if visible[b[0]] and visible[b[1]]] if len(points) == 17 else []
+    bones = [b for b in PERSON_SKELETON if visible[b[0]] and visible[b[1]]] if len(points) == 17 else []
     for extra, dark in ((3, True), (0, False)):
         for a, b, bone_color in bones:
             draw.line((at[a], at[b]), fill=DARK if dark else bone_color, width=2 * line + 2 + extra)

@@ -16,11 +16,12 @@ from zoofleet._media.discovery import RESULT_FOLDERS
 from zoofleet._outputs.json_lines import entries_of, json_line
 from zoofleet._outputs.records import TYPES_KEY, hints_in, values_in
 from zoofleet._outputs.updates.identity import Entry, Replacements, without_columns
-from zoofleet._outputs.updates.moved_inputs import MovedInputs
+from zoofleet._outputs.updates.moved_inputs import MovedInputs, move_key
 from zoofleet._outputs.updates.precedence import is_conclusive, is_newer, keeps_stored, states_source
 from zoofleet._outputs.updates.repeated_ids import ExplicitIds, repeated_ids_warning
 from zoofleet._outputs.updates.whole_videos import WholeVideo, WholeVideos
 from zoofleet._values.result_fields import RESERVED_KEYS
+from zoofleet._wire.sources import may_exist
 
 _FILE: Final = re.compile(rf'"((?:{"|".join(RESULT_FOLDERS)})/[^"/]+)"'.encode())
 _FILE_KEYS: Final = ("annotated", "label_map", "flow")
@@ -64,8 +65,9 @@ def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], l
     Return the files to rename, as {old: new}, and the files to delete, once `target` has replaced `file`.
 
     The module `precedence` decides between a stored and a new result. The result of an item that never ran, or of an
-    interrupted video, replaces nothing, and is kept only if nothing is stored for it. Keys that other tools have added
-    to a replaced record are copied to the new one.
+    interrupted video, replaces nothing, and is kept only if nothing is stored for it. The result of a moved file
+    replaces the one for its old location. Keys that other tools have added to a replaced record are copied to the new
+    one.
     """
     new, steps = _Section(file, run.offset, None), _Merge(run)
     steps.index_new(new)
@@ -88,7 +90,8 @@ class _Merge:
         self._unfinished = _UnfinishedResults()
         self._kept = Replacements()  # stored results that take precedence over new ones
         self._replaced_videos: set[Entry] = set()
-        self._added_keys: dict[tuple[tuple[str, str], object], Mapping[str, Any]] = {}  # by identity and frame
+        self._moved_to: set[int | None] = set()  # the `move_key` of each new success
+        self._added_keys: dict[tuple[object, object], Mapping[str, Any]] = {}  # by identity or `move_key`, and frame
         self._used_files: set[str] = set()
         self._deletable_files = set(run.files)
         self._failed_inputs: set[int] = set()  # the `_input_hash` of each new result, if none has succeeded
@@ -110,6 +113,8 @@ class _Merge:
                 self._failed_inputs.add(_input_hash(entry))
             if is_finished:
                 self.moved.add_new(entry)
+                if self._run.offset and not entry.error and (key := move_key(entry)) is not None:
+                    self._moved_to.add(key)
                 if self._run.offset and explicit.has(entry):
                     self._explicit_ids.add(hash((entry.name, entry.model)))
                 self._finished[is_conclusive(entry.error, entry.version, ended_early=not is_complete)].add(entry)
@@ -182,7 +187,11 @@ class _Merge:
                     self._kept.add(stored)
                     run.kept_count += 1
                 return not is_kept
-        return False
+        return self._has_moved(entry)
+
+    def _has_moved(self, stored: Entry) -> bool:
+        """Return whether the run has a result for the file of `stored` at another location, and the old one is gone."""
+        return bool(self._moved_to) and move_key(stored) in self._moved_to and not may_exist(stored.source)
 
     def _has_other_source(self, stored: Entry) -> bool:
         """Return whether this run has an error for the same item and model as `stored`, but with a different source.
@@ -226,11 +235,13 @@ class _Merge:
             self._run.replaced_count += 1
         hints = hints_in(record)
         if keys := [key for key in record if key not in RESERVED_KEYS and (record[key] is not None or key in hints)]:
-            self._added_keys[entries[0].identity, record.get("frame")] = values_in(record, keys)
+            owner = move_key(entries[0]) if self._has_moved(entries[0]) else entries[0].identity
+            self._added_keys[owner, record.get("frame")] = values_in(record, keys)
 
     def _with_added_keys(self, line: bytes, entry: Entry) -> bytes:
         record = _record(line)
-        if not (added := self._added_keys.get((entry.identity, record.get("frame")))):
+        found = (self._added_keys.get((owner, record.get("frame"))) for owner in (entry.identity, move_key(entry)))
+        if not (added := next(filter(None, found), None)):
             return line
         added = values_in(added, (key for key in added if key not in record and key != TYPES_KEY))
         hints = hints_in(record) | hints_in(added)

@@ -71,6 +71,17 @@ class MovedInputs:
         return found
 
 
+def move_key(entry: Entry) -> int | None:
+    """Return a hash that stays the same when a result's local file is moved, or None if it is not of a local file.
+
+    It includes the modification time, because photos from two memory cards can have the same name and size.
+    """
+    version = without_columns(entry.version)
+    if not (entry.source.startswith("file:") and "-" in version and _is_comparable(entry)):
+        return None
+    return hash((entry.source.rpartition("/")[2], entry.model, version))
+
+
 def _is_comparable(entry: Entry) -> bool:
     """Return whether a result can show that its file has moved.
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import os
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
@@ -93,6 +95,10 @@ class WrittenFiles:
             return path == self._main or status.st_mtime_ns > int(entries.get(_SINCE_KEY, ("", "0"))[1])
         return logged[1] != _UNFINISHED and str(checksum or Checksum.of(path)) not in logged
 
+    def is_as_written(self, path: Path) -> bool:
+        """Return whether a file has a logged checksum. Unlike for `is_changed`, an emptied file counts as edited."""
+        return str(Checksum.of(path)) in self._read().get(self._key(path), ())
+
     def is_torn(self, path: Path) -> bool:
         """Return whether `path` holds a partly written append from a killed run, after unchanged earlier content."""
         with suppress(KeyError, ValueError):
@@ -106,19 +112,20 @@ class WrittenFiles:
             self.back_up(path)
 
     def back_up(self, path: Path) -> None:
-        """Copy `path` to an unused backup name, and add it to `backups`."""
+        """Copy `path` to an unused backup name, unless a backup has the same content, and add it to `backups`."""
         if self._has_backup_folder:
             first = self._main.parent / BACKUP_FOLDER / path.relative_to(self._main.parent)
         else:
             first = path.with_name(f"{_shortened(path.stem)}.{BACKUP_FOLDER}{path.suffix}")
         names = (first.with_stem(f"{_shortened(first.stem)}-{number}") if number > 1 else first for number in count(1))
-        target = next(name for name in names if not (name.exists() or name.is_symlink()))
-        target.parent.mkdir(parents=True, exist_ok=True)
-        try:
-            shutil.copy2(path, target)
-        except BaseException:
-            target.unlink(missing_ok=True)
-            raise
+        target = next(name for name in names if not os.path.lexists(name) or _is_copy(name, path))
+        if not target.exists():
+            target.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                shutil.copy2(path, target)
+            except BaseException:
+                target.unlink(missing_ok=True)
+                raise
         self.backups[path] = target
         self.record({path: Checksum.of(target)})  # one backup of this content is enough
 
@@ -187,6 +194,16 @@ class WrittenFiles:
         if checksums:
             with self._log.open("a", encoding="ascii") as file:
                 file.write("".join(f"{checksum} {key}\n" for key, checksum in checksums.items()))
+
+
+def _is_copy(backup: Path, path: Path) -> bool:
+    """Return whether `backup` is a file of its own with the content of `path`."""
+    with suppress(OSError):
+        if backup.is_symlink() or backup.samefile(path) or backup.stat().st_size != path.stat().st_size:
+            return False
+        with backup.open("rb") as first, path.open("rb") as second:
+            return hashlib.file_digest(first, "sha256").digest() == hashlib.file_digest(second, "sha256").digest()
+    return False
 
 
 def _shortened(name: str) -> str:

@@ -1,31 +1,33 @@
-"""Converts the `results.jsonl` of an `--out` folder to copies in other formats: CSV, Parquet and COCO."""
+"""Sorts the `results.jsonl` of an `--out` folder, and converts it to copies in other formats: CSV, Parquet and COCO."""
 
 from __future__ import annotations
 
 import hashlib
-import io
 import json
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+import os
+import shutil
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import BinaryIO, Final, TypeAlias
+from typing import BinaryIO, Final
 
 from zoofleet import Client, Detect, Task
 from zoofleet._catalog import ModelName
+from zoofleet._formats import Format, Place
 from zoofleet._outputs import coco
-from zoofleet._outputs.base import Record, RecordSpec
-from zoofleet._outputs.csv_copy import write_table
-from zoofleet._outputs.flat_table import FlatTable
+from zoofleet._outputs.base import Lines, Record, RecordSpec
 from zoofleet._outputs.image_ids import first_hashed
-from zoofleet._outputs.json_lines import file_records, json_line
+from zoofleet._outputs.input_rows import POSITION, Match, key_of, read_rows, store_rows
+from zoofleet._outputs.json_lines import file_records, identities_in, json_line
+from zoofleet._outputs.registry import FILE_FORMATS
+from zoofleet._outputs.row_order import SortedResults, with_given_model
 from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
 from zoofleet._outputs.updates.result_file import ResultFile, errors_with_path
 from zoofleet._outputs.updates.written_files import Checksum, WrittenFiles
 from zoofleet._runs.destination import Destination
-from zoofleet._runs.formats import Format
 from zoofleet._runs.report import Saved
 from zoofleet._terminal.console import counted, escape, notice, script_line, warn, warn_omitted
 from zoofleet._values.columns import Column
@@ -33,7 +35,6 @@ from zoofleet._values.result_fields import RESERVED_KEYS
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 
-PARQUET_FILE: Final = "results.parquet"
 _SPREADSHEET_ROWS: Final = 2**20 - 1
 _COCO_FOLDER: Final = "coco"
 _COCO_FILES: Final = {False: ("results.json", "images.jsonl"), True: ("videos.json",)}
@@ -42,14 +43,10 @@ _COCO_FILES: Final = {False: ("results.json", "images.jsonl"), True: ("videos.js
 No file is written for errors, which stay in `results.jsonl`.
 """
 
-_COPIES: Final = {
-    Format.PARQUET: (PARQUET_FILE,),
-    Format.CSV: ("results.csv",),
+_COPIES: Final[Mapping[Format, tuple[str, ...]]] = {
+    **{each: (each.copy_name,) for each in Format.at(Place.FILE) if each is not Format.JSONL},
     Format.COCO: tuple(f"{_COCO_FOLDER}/{name}" for names in _COCO_FILES.values() for name in names),
 }
-
-Join: TypeAlias = Callable[[Iterable[Record]], Iterable[Record]]
-"""A function that adds the columns of a run's input DataFrame to its result records."""
 
 
 def can_write(destination: Destination, tasks: Sequence[Task]) -> bool:
@@ -59,12 +56,11 @@ def can_write(destination: Destination, tasks: Sequence[Task]) -> bool:
     pyarrow, which raises FailedPreconditionError.
     """
     form = destination.copy
-    if form is Format.PARQUET and find_spec("pyarrow") is None:
+    if form is not None and not is_installed(form):
+        install = f"pip install '.[{form}]' in a clone"
         if destination.file:
-            raise FailedPreconditionError(
-                f"{destination.file} requires pyarrow: run pip install '.[parquet]' in a clone"
-            )
-        warn(f"{PARQUET_FILE} requires pyarrow; writing only {RESULTS_FILE}. Run pip install '.[parquet]' in a clone")
+            raise FailedPreconditionError(f"{destination.file} requires {form.package}: run {install}")
+        warn(f"{form.copy_name} requires {form.package}; writing only {RESULTS_FILE}. Run {install}")
         return False
     if form is Format.COCO and not _fits_coco(tasks):
         warn(f"--output-format has no effect: coco needs a single detection model; writing only {RESULTS_FILE}")
@@ -72,9 +68,39 @@ def can_write(destination: Destination, tasks: Sequence[Task]) -> bool:
     return True
 
 
-def update(
-    destination: Destination, client: Client, tasks: Sequence[Task], tenant: str, join: Join | None = None
-) -> list[Saved]:
+def is_installed(form: Format) -> bool:
+    """Return whether this installation has the package that a format needs."""
+    return not form.package or find_spec(form.package) is not None
+
+
+def arrange(results: ResultFile, match: Match | None, given: Mapping[str, str], *, merges: bool) -> None:
+    """Store a finished run's input rows, and rewrite its `results.jsonl` in their order.
+
+    Args:
+        results: the folder's locked `results.jsonl`, which has been merged.
+        match: finds the input's rows. None to sort by name.
+        given: the run's models as the user wrote them, by their names in the results.
+        merges: whether the folder keeps the results of earlier runs.
+    """
+    path, partial = results.path, results.path.with_name(f".{RESULTS_FILE}.sorted")
+    with suppress(ValueError), path.open("rb") as file:  # sorting reports a line that is not a result
+        rows = match(record for _, _, record in identities_in(file)) if match else ()
+        store_rows(path.parent, ((key, with_given_model(row, given)) for key, row in rows), merges=merges)
+    try:
+        with SortedResults(path, read_rows(path.parent)) as table, errors_with_path(partial):
+            with partial.open("wb") as target:
+                target.writelines(table.stored_lines(given))
+                target.flush()
+                os.fsync(target.fileno())
+            shutil.copymode(path, partial)
+        results.replace_with(partial)
+    except (OSError, ValueError) as error:  # the results are complete, so the run has not failed
+        warn(f"{path} stays in the order in which its results finished: {error}")
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def update(destination: Destination, client: Client, tasks: Sequence[Task], tenant: str) -> list[Saved]:
     """Convert a folder's `results.jsonl` to the requested format, and refresh the unedited copies of earlier runs.
 
     Call this after `results.jsonl` has been merged and closed.
@@ -89,15 +115,15 @@ def update(
     folder, results, saved = destination.folder, destination.folder / RESULTS_FILE, []
     with ResultFile(results):
         if destination.file is not None and destination.copy is not None:
-            return [convert(results, destination.file, destination.copy, join)]
+            return [convert(results, destination.file, destination.copy)]
         _import_old_checksums(folder)
         for form, names in _COPIES.items():
             if form is not destination.copy and not _has_unchanged(folder, form):
                 continue
             if form is Format.COCO and _fits_coco(tasks):
-                saved += _write_coco(folder, _coco_task(client, tasks[0], tenant), join)
-            elif form is Format.CSV or (form is Format.PARQUET and find_spec("pyarrow")):
-                saved.append(convert(results, folder / names[0], form, join))
+                saved += _write_coco(folder, _coco_task(client, tasks[0], tenant))
+            elif form in FILE_FORMATS and is_installed(form):
+                saved.append(convert(results, folder / names[0], form))
             else:
                 for name in names:
                     _remove(folder / name)
@@ -146,16 +172,17 @@ def _coco_task(client: Client, resolved: Task, tenant: str) -> vision_pb2.Task:
     return task
 
 
-def _write_coco(folder: Path, task: vision_pb2.Task, join: Join | None) -> list[Saved]:
+def _write_coco(folder: Path, task: vision_pb2.Task) -> list[Saved]:
     saved = []
     with errors_with_path(folder / _COCO_FOLDER):
-        lines = (join or iter)(file_records(folder / RESULTS_FILE))
+        columns_of = {key: row for key, row in read_rows(folder) if key is not None}
+        lines = (each | columns_of.get(key_of(each), {}) for each in file_records(folder / RESULTS_FILE))
         records = [each for each in lines if each.get("model") == task.model]  # a merged folder may have other models
         (folder / _COCO_FOLDER).mkdir(exist_ok=True)
         for of_frames, names in _COCO_FILES.items():
             chosen = [each for each in records if ("item" not in each) == of_frames]
             keys = dict.fromkeys(key for each in chosen for key in each if not isinstance(each[key], datetime))
-            columns = [Column(key) for key in keys if key not in RESERVED_KEYS]
+            columns = [Column(key) for key in keys if key not in RESERVED_KEYS and key != POSITION]
             contents = coco.Coco().encode(chosen, RecordSpec([task], columns, of_frames=of_frames)).values()
             for target, data in zip((folder / _COCO_FOLDER / each for each in names), contents, strict=False):
                 if chosen:
@@ -180,45 +207,28 @@ def warn_of_hashed_ids(item_ids: Iterable[str]) -> None:
         )
 
 
-def convert(results: Path, target: Path, form: Format, join: Join | None) -> Saved:
+def convert(results: Path, target: Path, form: Format) -> Saved:
     """Convert `results.jsonl`, whose lock the caller holds, to the file `target`. Raises as `save` does."""
-    with nullcontext(results) if join is None else spooled(join(file_records(results)), results.parent) as source:
-        # Do not warn that the format omits counts, because they are written to their own files.
-        return save(target, form, lambda file: write_copy(source, form, file, f"they are in {results}", ["counts"]))
+
+    def write(file: BinaryIO) -> int:
+        with SortedResults(results, read_rows(results.parent)) as table:
+            # Do not warn that the format omits counts, because they are written to their own files.
+            return write_copy(table.lines, form, file, results.parent, f"they are in {results}", ["counts"])
+
+    return save(target, form, write)
 
 
-def write_copy(source: Path, form: Format, target: BinaryIO, remedy: str, elsewhere: Collection[str] = ()) -> int:
-    """Convert the JSON Lines results in `source` to the format `form`, and write them to `target`.
+def write_copy(
+    lines: Lines, form: Format, target: BinaryIO, folder: Path | None, remedy: str, elsewhere: Collection[str] = ()
+) -> int:
+    """Convert results to a format of single files, and return the number of rows. Temporary files go to `folder`.
 
-    Returns the number of rows. If the format cannot hold some of the results' fields, this prints a warning that ends
-    with `remedy`. `elsewhere` has the display names (`Field.noun`) of fields that are saved in other files, and need no
-    warning.
-
-    Raises:
-        InvalidArgumentError: the format is not CSV, JSON Lines or Parquet.
+    If the format cannot hold some of the results' fields, this prints a warning that ends with `remedy`. `elsewhere`
+    has the display names (`Field.noun`) of fields that are saved in other files, and need no warning.
     """
-    if form is Format.JSONL:
-        with source.open("rb") as lines:
-            return write_lines(lines, target)
-    if form is Format.PARQUET:
-        from zoofleet._outputs import parquet_copy
-
-        return parquet_copy.write_copy(source, target)
-    if form is not Format.CSV:
-        raise InvalidArgumentError(f"results cannot be converted to {form.value}; accepted: csv, jsonl, parquet")
-    table = FlatTable(lambda: file_records(source))
-    warn_omitted("a CSV file", [noun for noun in table.omitted if noun not in elsewhere], remedy)
-    # Excel needs the byte order mark to recognize UTF-8.
-    text = io.TextIOWrapper(target, "utf-8-sig", "backslashreplace", newline="")
-    try:
-        return write_table(table, text)
-    finally:
-        text.detach()
-
-
-def write_lines(lines: Iterable[bytes], file: BinaryIO) -> int:
-    """Write lines, and return their number."""
-    return sum(1 for _ in map(file.write, lines))
+    count, omitted = FILE_FORMATS[form].write(lines, target, folder)
+    warn_omitted(f"a {form.name} file", [noun for noun in omitted if noun not in elsewhere], remedy)
+    return count
 
 
 @contextmanager

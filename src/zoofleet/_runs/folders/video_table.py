@@ -7,11 +7,11 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from zoofleet._formats import Format
 from zoofleet._media.own_outputs import ANNOTATED_SUFFIX
 from zoofleet._outputs.folder_rows import must_hold
 from zoofleet._outputs.records import frame_record
@@ -22,10 +22,8 @@ from zoofleet._outputs.updates.written_files import WrittenFiles
 from zoofleet._portable import slashed
 from zoofleet._runs.destination import file_format
 from zoofleet._runs.folders import copies
-from zoofleet._runs.folders.input_columns import InputColumns
 from zoofleet._runs.folders.video_results import OnWritten
 from zoofleet._runs.folders.writer import ResultWriter
-from zoofleet._runs.formats import Format
 from zoofleet._runs.report import Report
 from zoofleet._runs.single_files import check_is_replaceable, has_success
 from zoofleet._terminal.console import notice, warn
@@ -50,8 +48,8 @@ def table_format(out: str, source: str, *, live: bool) -> Format | None:
     folder, picture = folder_of_file(file), file.with_suffix(ANNOTATED_SUFFIX)
     if live:
         reason = "the results of a live source are appended"
-    elif form is Format.PARQUET and find_spec("pyarrow") is None:
-        reason = "Parquet requires pyarrow"
+    elif not copies.is_installed(form):
+        reason = f"{form.name.capitalize()} requires {form.package}"
     elif form is Format.PARQUET and source != source.encode(errors="replace").decode():
         reason = "Parquet cannot hold the video's name, which is not UTF-8"
     elif len(os.fsencode(file.name)) > _MAX_NAME_BYTES:
@@ -125,8 +123,8 @@ class TableWriter:
         has_failed = bool(report.error_count) and not has_success(results.path)
         report.kept_earlier = results.has_earlier or (has_failed and has_success(self.table))
         if not report.kept_earlier:
-            InputColumns.update(self.folder, None, merges=False)
-            report.saved += [copies.convert(results.path, self.table, self._form, None), *self._writer.saved_files()]
+            copies.arrange(results, None, report.model_names, merges=False)
+            report.saved += [copies.convert(results.path, self.table, self._form), *self._writer.saved_files()]
 
     def close(self) -> None:
         """Release the lock, and name the backup of an edited annotated video."""

@@ -1,0 +1,178 @@
+"""The order of every table on the user's machine: that of the input's rows, and then by name, frame and model.
+
+Results arrive in any order. They are sorted on disk, so memory does not grow with their number.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import re
+import sqlite3
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import BinaryIO, Final, NamedTuple, Self
+
+from zoofleet._outputs.base import Record
+from zoofleet._outputs.input_rows import POSITION, InputRow, key_of
+from zoofleet._outputs.json_lines import decode_lines, identities_in, json_line, with_times
+from zoofleet._values.result_fields import GIVEN_MODEL, RESERVED_KEYS
+
+_NUMBER: Final = re.compile(r"^[0-9]+$|(?<=#)[0-9]+")
+"""Matches an ID that is a position, and the row in the ID of a Parquet shard's image. Both sort as numbers."""
+
+_SCHEMA: Final = """
+CREATE TABLE results (start INTEGER PRIMARY KEY, size, key, id, name, time, frame, model);
+CREATE TABLE inputs (key, id, position, added);
+"""
+_INDEXES: Final = """
+CREATE INDEX by_key ON inputs (key) WHERE key IS NOT NULL;
+CREATE INDEX by_id ON inputs (id) WHERE id IS NOT NULL;
+"""
+_JOINED: Final = "results LEFT JOIN inputs ON inputs.key = results.key OR inputs.id = results.id"
+_TABLE: Final = f"""
+CREATE TABLE IF NOT EXISTS sorted AS SELECT start, size, position, added FROM (
+    SELECT start, size, position, added, name, time, frame, model FROM {_JOINED}
+    UNION ALL SELECT NULL, NULL, position, added, NULL, NULL, NULL, NULL FROM inputs WHERE key IS NULL AND id IS NULL
+) ORDER BY position IS NULL, position, name, time, frame, model, start
+"""  # noqa: S608 - it has only constants
+_ONCE: Final = f"""
+SELECT start, size, model FROM {_JOINED} GROUP BY start
+ORDER BY CASE WHEN frame IS NOT NULL THEN start END, min(position) IS NULL, min(position), name, model, start
+"""  # noqa: S608 - it has only constants
+
+
+class Placed(NamedTuple):
+    """A row of a table: a result, the index of its input if known, and the values that its input row adds."""
+
+    result: Record
+    position: int | None
+    added: Record
+
+
+class SortedResults:
+    """The results in a JSON Lines file, joined with the rows of their input. Use it as a context manager.
+
+    Each method can be called repeatedly.
+
+    Raises:
+        ValueError: a line is not a result.
+        OSError: the file cannot be read, or the temporary folder has no space for the keys.
+    """
+
+    def __init__(self, path: Path, rows: Iterable[InputRow] = ()) -> None:
+        self._name = path.name
+        with ExitStack() as stack, _sorting():
+            # A temporary database moves to disk when it outgrows its cache.
+            self._database = database = stack.enter_context(closing(sqlite3.connect("")))
+            self._file = stack.enter_context(path.open("rb"))
+            database.executescript(_SCHEMA)
+            database.executemany("INSERT INTO results VALUES (?, ?, ?, ?, ?, ?, ?, ?)", _result_keys(self._file))
+            database.executemany("INSERT INTO inputs VALUES (?, ?, ?, ?)", map(_input_keys, rows))
+            database.executescript(_INDEXES)
+            self._stack = stack.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def placed(self) -> Iterator[Placed]:
+        """Yield the table's rows. A result is repeated for each input row that names its file."""
+        for line, position, added in self._table():
+            for result in self._decoded(line):
+                yield Placed(result, position, json.loads(added) if added else {})
+
+    def records(self) -> Iterator[Record]:
+        """Yield the table's rows, each as one record."""
+        return (each.result | each.added for each in self.placed())
+
+    def lines(self) -> Iterator[bytes]:
+        """Yield the table as JSON Lines."""
+        for line, _, added in self._table():
+            if added:
+                yield from (json_line(result | json.loads(added)).encode() for result in self._decoded(line))
+            else:
+                yield line
+
+    def stored_lines(self, given: Mapping[str, str]) -> Iterator[bytes]:
+        """Yield each line once, for a folder's `results.jsonl`, with the name in `given` for its model.
+
+        Frames come last and keep their order, on which counting depends.
+        """
+        endings = {model: b',"%s":%s}\n' % (GIVEN_MODEL.encode(), _text(name)) for model, name in given.items()}
+        with _sorting():
+            for start, size, model in self._database.execute(_ONCE):
+                line, ending = self._read(start, size), endings.get(model)
+                if ending is None or line.endswith(ending):
+                    yield line
+                elif line.endswith(b"}\n") and GIVEN_MODEL.encode() not in line:
+                    yield line[:-2] + ending
+                else:
+                    yield json_line(json.loads(line) | {GIVEN_MODEL: given[model]}).encode()
+
+    def _table(self) -> Iterator[tuple[bytes, int | None, str | None]]:
+        with _sorting():
+            self._database.execute(_TABLE)
+            for start, size, position, added in self._database.execute("SELECT * FROM sorted ORDER BY rowid"):
+                if start is not None:
+                    yield self._read(start, size), position, added
+                else:  # the input row is itself a result
+                    own = {key: value for key, value in json.loads(added).items() if key in RESERVED_KEYS}
+                    yield json_line(own).encode(), position, added
+
+    def _read(self, start: int, size: int) -> bytes:
+        self._file.seek(start)
+        line = self._file.read(size)
+        return line if line.endswith(b"\n") else line + b"\n"
+
+    def _decoded(self, line: bytes) -> Iterator[Record]:
+        return (with_times(each) if "video" in each else each for each in decode_lines([line], self._name))
+
+
+def with_given_model(record: Record, given: Mapping[str, str]) -> Record:
+    """Return a record with the name that `given` has for its model, if any."""
+    name = given.get(record.get("model_name") or record.get("model") or "")
+    return record if name is None else record | {GIVEN_MODEL: name}
+
+
+def _text(name: str) -> bytes:
+    return json_line(name).encode()[:-1]
+
+
+def _result_keys(file: BinaryIO) -> Iterator[tuple[object, ...]]:
+    for start, size, record in identities_in(file):
+        name = str(record.get("video") or record.get("item") or "")
+        sorted_as = _NUMBER.sub(lambda number: number[0].zfill(20), name) if "#" in name or name.isdecimal() else name
+        time = frame = None
+        if record.get("video") or "item" not in record:
+            time, frame = str(record.get("time") or ""), record.get("frame") or 0
+        model = record.get("model_name") or record.get("model")
+        yield (
+            start,
+            size,
+            hash(key_of(record)),
+            hash(name),
+            sorted_as.encode(errors="surrogatepass"),
+            time,
+            frame,
+            model,
+        )
+
+
+def _input_keys(input_row: InputRow) -> tuple[object, ...]:
+    key, row = input_row
+    added = {name: value for name, value in row.items() if name != POSITION}
+    if key is None and "error" not in row:
+        return None, hash(row["item"]), row.get(POSITION), None
+    return None if key is None else hash(key), None, row.get(POSITION), json_line(added) if added else None
+
+
+@contextmanager
+def _sorting() -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        raise OSError(errno.EIO, f"cannot sort the rows in the temporary folder (TMPDIR): {error}") from None

@@ -1,0 +1,187 @@
+"""Writes a dataset from a stored output, without running its model again."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from zoofleet import Client
+from zoofleet._catalog import ModelName
+from zoofleet._client.outputs import with_reader
+from zoofleet._formats import Format, Place, format_names
+from zoofleet._local.owning_client import latest_local_cluster
+from zoofleet._outputs.base import Record
+from zoofleet._outputs.json_lines import file_records
+from zoofleet._outputs.updates.earlier_outputs import folder_of_file
+from zoofleet._outputs.updates.identity import unversioned
+from zoofleet._outputs.updates.written_files import WrittenFiles
+from zoofleet._portable import path_of
+from zoofleet._runs import arguments
+from zoofleet._runs.cluster import Cluster
+from zoofleet._runs.datasets.classes import ModelClasses, OutputNotes, classes_in_cluster
+from zoofleet._runs.datasets.exports import NO_FRAMES, announced, check_kind
+from zoofleet._runs.datasets.layouts import LAYOUTS
+from zoofleet._runs.datasets.writer import DatasetWriter, changed_images
+from zoofleet._runs.exporting import reporting
+from zoofleet._runs.folders.copies import spooled
+from zoofleet._runs.report import Report
+from zoofleet._terminal.console import counted, only_stderr, warn
+from zoofleet._wire.address import ADDRESS_VARIABLE
+from zoofleet._wire.locations import is_uri
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, UnavailableError, UsageError
+
+if TYPE_CHECKING:
+    from zoofleet._outputs.output_tables import OutputReader
+
+_COLUMNS: Final = (
+    *("item", "video", "model", "model_name", "task", "error", "source", "source_version", "image_size", "labels"),
+    *("boxes", "masks", "keypoints", "keypoint_scores", "label_map"),
+)
+
+
+def write_dataset(
+    output: str | os.PathLike[str], out: str | os.PathLike[str], output_format: str, *, client: Client | None = None
+) -> Path:
+    """Write stored results and their images as a training dataset, without running the model again.
+
+    This is `zoofleet jobs results OUTPUT --out FOLDER --output-format FORMAT`. Failed items are left out, with a
+    warning on standard error. Labels in `out` that you have changed stay as they are.
+
+    Args:
+        output: an output with the results of one detector or segmentation model, as for `read_output`. Its images must
+            be files on this machine.
+        out: the dataset's folder.
+        output_format: `yolo` or `coco-dataset` for a detector, or `label-maps` for a segmentation model.
+        client: the cluster that has the model, chosen as in `submit`. It is needed only for the class names of custom
+            weights whose results the cluster or an earlier release wrote.
+
+    Returns:
+        The absolute path of the folder.
+
+    Raises:
+        InvalidArgumentError: the results or the folder do not fit the format. Nothing was written.
+        FailedPreconditionError: the output is incomplete, or images are missing or have changed. The dataset has all
+            the others.
+        ZoofleetError: as for `read_output`.
+        OSError: the dataset cannot be written.
+    """
+    arguments.check_options(client, None, None, None, "")
+    location = arguments.expanded(arguments.location_of(output, "output"))
+    folder = arguments.expanded(arguments.location_of(out, "out"))
+    if output_format not in (accepted := format_names(Place.DATASET)):
+        raise InvalidArgumentError(
+            f"output_format is {output_format!r}; accepted: {', '.join(accepted)}", "output_format"
+        )
+    if is_uri(folder) or Path(folder).is_file():
+        raise InvalidArgumentError(f"out is {folder!r}; accepted: a folder on this machine", "out")
+    if client is None and not os.environ.get(ADDRESS_VARIABLE):
+        client = latest_local_cluster()
+    cluster = Cluster(client.address if client else os.environ.get(ADDRESS_VARIABLE, ""), client=client)
+    with only_stderr(), closing(cluster):
+        report = export_dataset(location, Path(folder), Format(output_format), cluster)
+    if report.incomplete:
+        raise FailedPreconditionError(f"the dataset in {folder} is incomplete: {'; '.join(report.incomplete)}")
+    return Path(folder).absolute()
+
+
+def export_dataset(location: str, folder: Path, form: Format, cluster: Cluster) -> Report:
+    """Write the dataset of the output at `location`, print a summary, and return the report. See `write_dataset`."""
+    report = Report()
+
+    def export(reader: OutputReader, name: str) -> None:
+        from zoofleet._outputs.table_records import table_records
+
+        tables = (
+            table.select([each for each in _COLUMNS if each in table.column_names]) for table in reader.scan(name)
+        )
+        found = _Found(LAYOUTS[form].task, report)
+        with spooled(found.wanted(record for table in tables for record in table_records(table))) as path:
+            notes = OutputNotes.read(reader.open_beside)
+            found.check(form)
+            classes = {
+                notes.classes.get(model) or _classes_of(model, name, cluster) for model, name in found.models.items()
+            }
+            if len(classes) > 1:
+                raise UsageError(
+                    "its results are of several versions of the model, whose classes differ; run all images again"
+                )
+            writer = DatasetWriter(folder, form, classes.pop())
+            summary = writer.write(lambda: file_records(path), notes.root, reader.open_beside)
+        report.saved.append(announced(summary, folder, form, report))
+
+    with reporting(report):
+        with_reader(location, None, export)
+    _warn_of_edits(Path(path_of(location)), folder)
+    report.print_failures()
+    if report.error_count:
+        warn(f"the dataset leaves out {counted(report.error_count, 'failed item')}")
+    report.print_outcome()
+    return report
+
+
+def _warn_of_edits(source: Path, folder: Path) -> None:
+    """Warn if the user has edited the output `source`, because the new dataset has the model's own results."""
+    if source.is_file() and folder_of_file(source).is_dir() and WrittenFiles(source).is_changed(source):
+        warn(f"{folder} has the model's stored results, without your edits of {source}")
+    elif source.is_dir() and not source.samefile(folder) and (changed := changed_images(source)):
+        warn(
+            f"{folder} has the model's stored results, without your changes to {counted(len(changed), 'image')} of "
+            f"{source}, such as {changed[0]}; to keep them, convert the labels with a tool such as Datumaro"
+        )
+
+
+class _Found:
+    """Selects the results that become labels, and notes their models.
+
+    Attributes:
+        models: the name of each `model` of those results.
+    """
+
+    def __init__(self, task: str, report: Report) -> None:
+        self._task, self._report = task, report
+        self._others: Counter[str] = Counter()
+        self._frame_count = 0
+        self.models: dict[str, str] = {}
+
+    def wanted(self, records: Iterable[Record]) -> Iterator[Record]:
+        for record in records:
+            if "video" in record:
+                self._frame_count += 1
+            elif "error" in record:
+                self._report.add_record(record)
+            elif record.get("task") != self._task:
+                self._others[record["task"]] += 1
+            elif "labels" not in record and "label_map" not in record:
+                raise UsageError(
+                    "it is in COCO's results format, which lacks the images' locations; run with jsonl or parquet"
+                )
+            else:
+                self._report.add_record(record)
+                self.models[record["model"]] = record.get("model_name") or record["model"]
+                yield record
+
+    def check(self, form: Format) -> None:
+        """Raise UsageError unless the results were those of one model."""
+        if self._frame_count and not self.models:
+            raise UsageError(NO_FRAMES)
+        names = set(map(unversioned, self.models.values()))
+        check_kind(form, [self._task] * len(names) or list(self._others))
+        if self._frame_count:
+            warn(f"skipped {counted(self._frame_count, 'result')} of videos: {NO_FRAMES}")
+
+
+def _classes_of(model: str, name: str, cluster: Cluster) -> ModelClasses:
+    if not (parsed := ModelName.parse(model)).is_custom:
+        return ModelClasses.of(parsed)
+    try:
+        with cluster.connect_early() as client:
+            return classes_in_cluster(client, model, cluster.tenant)
+    except (NotFoundError, UnavailableError) as error:
+        raise FailedPreconditionError(
+            f"it does not list the classes of {name}, and the cluster did not give them: {error}; pass the --address "
+            "of the cluster that ran the model, or add the same model with 'zoofleet models add'"
+        ) from None

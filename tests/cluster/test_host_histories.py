@@ -14,7 +14,7 @@ from tests.support.ports import free_port
 from tests.support.range_cluster import CLASSIFIER, RangeCluster, image
 from tests.support.waiting import block_until
 
-from zoofleet import Classify, Client, JobState, Manifest, Output, read_output
+from zoofleet import Classify, Client, JobState, Manifest, Output, OutputFormat, read_output
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -22,6 +22,8 @@ LIMIT = 30
 """`--load-timeout` in seconds, which also limits the wait for hosts that have never worked."""
 LONGEST_OUTAGE = 10
 SEEDS = range(int(os.environ.get("ZOOFLEET_HOST_SEEDS", "4")))
+MOST_REQUESTS = 8
+"""The maximum requests per URL of a run, on average. An item's own attempts are four of them."""
 HISTORIES = ("works", "recovers", "recovers", "starts late", "never works", "dies")
 
 
@@ -129,9 +131,60 @@ def test_only_the_items_of_hosts_that_stay_down_fail(redis_server, tmp_path, see
         if host.history not in ("never works", "dies") or row["error"] is None:
             assert (row["labels"], row["error"]) == ([number], None), host
         else:
-            assert host.root in row["error"]["message"] and str(host.status) in row["error"]["message"]
+            message = row["error"]["message"]
+            is_spared = host.status == 429 and "not requested" in message  # the host has asked for fewer requests
+            assert host.root in message and (is_spared or f"HTTP status {host.status}" in message)
     # The job ends a limit after its last good item, or after the first failure of a host whose turn came later.
     last_event = max(started, *(host.last_success for host in hosts), *(host.failed_at or 0 for host in hosts))
     assert ended < last_event + proxy_outage + 3 * LIMIT
     for host in hosts:
-        assert host.counts["failed"] < 4 * size + 200, host
+        assert host.counts["failed"] < MOST_REQUESTS * size + 200, host
+
+
+class Catalog(Site):
+    """Serves `/N.png`, and answers `/STATUS/N` with that status."""
+
+    def __init__(self):
+        super().__init__()
+        self.requests = Counter()
+
+    def answer(self, head):
+        path = head.split(" ")[1]
+        self.requests[path] += 1
+        if not path.endswith(".png"):
+            return f"HTTP/1.1 {path.split('/')[1]} -\r\nContent-Length: 0\r\n\r\n".encode()
+        body = image(int(path[1:].removesuffix(".png")))
+        return b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+
+
+@pytest.mark.parametrize("seed", SEEDS[::2])
+def test_healthy_urls_succeed_behind_thousands_of_failing_ones_also_in_second_runs(redis_server, tmp_path, seed):
+    rng = random.Random(seed)
+    with serving(Catalog()) as web, closing(RangeCluster(redis_server.url, tmp_path, web.url)) as cluster:
+        window = ("--manifest-window", "500") if seed % 4 else ()
+        cluster.start_schedulers(1, "--load-timeout", "10", *window)
+        for name in "ab":
+            cluster.start_worker(name)
+        paths = [f"/{rng.choice((500, 502, 503))}/{number}" for number in range(rng.randint(2000, 3000))]
+        output = Output((tmp_path / "table").as_uri(), OutputFormat.DELTA)
+        with Client(cluster.addresses[0]) as client:
+            block_until(lambda: len(list(client.list_workers())) == 2, "two workers")
+            # The second run skips the first one's successes, so its new URLs follow all the failing ones.
+            for first in (1, 21):
+                paths += [f"/{number}.png" for number in range(first, first + 20)]
+                (tmp_path / "urls.txt").write_text("\n".join(web.url + path for path in paths))
+                web.requests.clear()
+                job = client.create_job(Manifest((tmp_path / "urls.txt").as_uri()), Classify(CLASSIFIER), output=output)
+                assert client.wait_output(job.name, timeout=400).state is JobState.SUCCEEDED
+
+                rows = read_output(output.uri, columns=["item", "labels", "error"]).to_pylist()
+                assert sorted(row["item"] for row in rows) == sorted(web.url + path for path in paths)
+                for row in rows:
+                    path = row["item"].removeprefix(web.url)
+                    if path.endswith(".png"):
+                        assert (row["labels"], row["error"]) == ([int(path[1:-4])], None)
+                    else:
+                        assert web.requests[path] and f"HTTP status {path[1:4]}" in row["error"]["message"]
+                most = max(count for path, count in web.requests.items() if path.endswith(".png"))
+                print(f"{web.requests.total() / len(paths):.1f} requests per URL; up to {most} for a healthy one")
+                assert web.requests.total() < MOST_REQUESTS * len(paths) and most < 80

@@ -6,8 +6,9 @@ Each host has one state per job, and one time limit that the schedulers keep for
 - If the host has worked, its items wait without using retries, for up to the scheduler's `load_timeout`.
 - If it has never worked, a few items use their retries. More items wait together for a shorter time.
 
-While items wait, only an occasional one sends a request. After the limit, they fail with `HostDownError` until such a
-request succeeds. An unreachable proxy counts as a host of its own.
+While items wait, only an occasional one repeats its request. After the limit, they fail with `HostDownError` until such
+a request succeeds. Failures of some URLs say little about the others, so a host that sends HTTP responses also gets
+every URL's first request, and a last one after the limit. An unreachable proxy counts as a host of its own.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import asyncio
 import math
 import random
 import re
+import sys
 import threading
 import time
 from collections import OrderedDict
@@ -48,8 +50,15 @@ _MAX_ITEM_DELAY: Final = 30.0
 _MAX_REQUEST_DELAY: Final = 10.0
 """Maximum backoff in seconds of a waiting item, and between two requests to a host that is down."""
 
-_PROBE_SECONDS: Final = 1.0
-"""Seconds for which a failure to read a host's last readable file is cached."""
+_PROBE_SECONDS: Final = 2.0
+"""Maximum seconds for which the outcome of reading a host's last readable file again is cached.
+
+A success is cached only for as long as that file has been probed, so that an outage is noticed at once unless many
+URLs have failed before it. The default retries of an item last longer than this.
+"""
+
+_MAX_ANSWERS: Final = 32_768
+"""Maximum failed URIs that are remembered per job. A scheduler lets fewer items wait."""
 
 _REPORT_SECONDS: Final = 0.1
 """Seconds for which reports are collected before they are sent in one call."""
@@ -67,6 +76,7 @@ class _Outage:
 
     Attributes:
         answer: the last error, without its URI.
+        responds: whether that error was an HTTP status, other than a request to wait.
         since: when the host began to fail.
         until: when its time limit ends.
         is_over_limit: whether a request has failed after that.
@@ -74,6 +84,7 @@ class _Outage:
     """
 
     answer: str
+    responds: bool
     since: float
     until: float
     is_over_limit: bool
@@ -84,12 +95,12 @@ class _Outage:
         delay = min(max((now - self.since) / 2, 1.0), most)
         return delay if self.is_over_limit else min(delay, max(self.until - now, 1.0))
 
-    def error(self, uri: str, now: float) -> ZoofleetError:
-        """Return the error that makes an item wait, or fail."""
+    def error(self, uri: str, answer: str, now: float) -> ZoofleetError:
+        """Return the error that makes an item wait, or fail. `answer` is what its own request has returned."""
         if self.is_over_limit:
-            return HostDownError(f"{shown(uri)}: {self.answer}; this has lasted {now - self.since:.0f} s")
+            return HostDownError(f"{shown(uri)}: {answer}; this has lasted {now - self.since:.0f} s")
         delay = self.delay(now, _MAX_ITEM_DELAY) * random.uniform(0.75, 1.0)  # noqa: S311 - jitter
-        return ThrottledError(f"{shown(uri)}: {self.answer}", delay)
+        return ThrottledError(f"{shown(uri)}: {answer}", delay)
 
 
 @dataclass(slots=True)
@@ -101,6 +112,7 @@ class _Host:
         failed: the hashes of up to `_MANY_FILES` URIs that have failed since then.
         reported_at: when the host was last reported as working.
         probed_at, is_readable: when `last_read` was last read again, and whether that worked.
+        probed_since: when that file was first read again; None before.
     """
 
     name: str
@@ -110,6 +122,7 @@ class _Host:
     reported_at: float = -math.inf
     probed_at: float = -math.inf
     is_readable: bool = False
+    probed_since: float | None = None
     probing: threading.Lock = field(default_factory=threading.Lock)
 
 
@@ -128,21 +141,27 @@ class HostHealth:
         self._hosts: OrderedDict[str, _Host] = OrderedDict()
         self._latest: tuple[str, _Host] | None = None
         """The start of the last URI and its host, which saves parsing most URIs."""
+        self._answers: OrderedDict[int, str] = OrderedDict()
+        """The last error of each URI that has failed in an outage, by the URI's hash."""
         self._lock = threading.Lock()
 
     def admit(self, uri: str) -> None:
         """Raise ThrottledError or HostDownError if the URI's host is down, unless it is time for another request."""
-        if (outage := self._host(uri).outage) is not None:
-            now = time.monotonic()
-            with self._lock:
-                if now < outage.next_request:
-                    raise outage.error(uri, now)
-                outage.next_request = now + outage.delay(now, _MAX_REQUEST_DELAY)
+        if (outage := self._host(uri).outage) is None:
+            return
+        answer, now = self._answers.get(hash(uri)), time.monotonic()
+        if outage.responds and (answer is None or outage.is_over_limit):
+            return
+        with self._lock:
+            if now < outage.next_request:
+                raise outage.error(uri, answer or f"not requested, because its host is down ({outage.answer})", now)
+            outage.next_request = now + outage.delay(now, _MAX_REQUEST_DELAY)
 
     def note_success(self, uri: str) -> None:
         """Record that a file could be read, which ends its host's outage."""
         host, now = self._host(uri), time.monotonic()
-        host.last_read = uri
+        if uri != host.last_read:
+            host.last_read, host.probed_since = uri, None
         if host.failed or now > host.reported_at + _WORKING_REPORT_SECONDS:
             host.outage, host.reported_at = None, now
             host.failed.clear()
@@ -164,8 +183,11 @@ class HostHealth:
         while not host.probing.acquire(timeout=0.5):  # concurrent callers share one request
             progress()
         try:
-            if host.last_read and host.probed_at < asked_at - (0.0 if host.is_readable else _PROBE_SECONDS):
+            probed_for = 0.0 if host.probed_since is None else host.probed_at - host.probed_since
+            cached_for = min(probed_for, _PROBE_SECONDS) if host.is_readable else _PROBE_SECONDS
+            if host.last_read and host.probed_at < asked_at - cached_for:
                 started_at = time.monotonic()
+                host.probed_since = host.probed_since or started_at
                 error = inspect(self._storage, host.last_read).error
                 progress()  # raises if the read was cancelled, so that this outcome is not cached
                 host.is_readable = error is None
@@ -195,12 +217,22 @@ class HostHealth:
             return error
         now, answer = time.monotonic(), _RETRY_ADVICE.sub("", str(error).removeprefix(f"{shown(uri)}: "))
         since = now - verdict.seconds
-        outage = _Outage(answer, since, since + verdict.limit_seconds, verdict.seconds >= verdict.limit_seconds)
+        responds, is_over_limit = (
+            answer.startswith("HTTP status") and not is_throttled,
+            verdict.seconds >= verdict.limit_seconds,
+        )
+        outage = _Outage(answer, responds, since, since + verdict.limit_seconds, is_over_limit)
         if isinstance(error, ThrottledError) and not outage.is_over_limit:
             return _throttled(error, outage.until - now, verdict)
-        outage.next_request = now + outage.delay(now, _MAX_REQUEST_DELAY)
+        # First requests do not postpone the next repeated one, which may end the outage.
+        earlier = host.outage if responds else None
+        outage.next_request = earlier.next_request if earlier else now + outage.delay(now, _MAX_REQUEST_DELAY)
+        with self._lock:
+            self._answers[hash(uri)] = sys.intern(answer)
+            if len(self._answers) > _MAX_ANSWERS:
+                self._answers.popitem(last=False)
         host.outage = outage
-        return outage.error(uri, now)
+        return outage.error(uri, answer, now)
 
     def _host(self, uri: str) -> _Host:
         if (latest := self._latest) is not None and uri.startswith(latest[0]):

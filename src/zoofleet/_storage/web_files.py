@@ -168,7 +168,7 @@ class WebFiles:
             previous, host = origin, origin.authority
             longest = min(max_wait, deadline - time.monotonic())
             if (pause := (yield from self._throttle.wait(host, uri, max(longest, 0.1)))) is not None:
-                reason = "the server limits the request rate (HTTP status 429 or 503)"
+                reason = "not requested, because the server limits the request rate"
                 raise ThrottledError(f"{shown(uri)}: {reason}; retry in {pause:.0f} s", pause)
             sent_at = time.monotonic()
             try:

@@ -49,3 +49,11 @@ async def test_failures_on_other_hosts_do_not_each_probe_a_host_that_is_down(mon
         monkeypatch.setattr(host_health, "_PROBE_SECONDS", 0.0)
         host.is_down = False
         assert await access() == Response.ACCESS_WORKS
+
+
+async def test_one_file_is_not_probed_for_every_failure():
+    with serving(Host()) as host:
+        files = JobFiles(Storage([host.url]), "jobs/a", None, no_verdicts)
+        await asyncio.to_thread(files.try_read, f"{host.url}/read.png", "", 10)
+        assert all([await asyncio.to_thread(files._hosts.is_readable, f"{host.url}/bad.png") for _ in range(2000)])
+        assert host.paths["/read.png"] < 50

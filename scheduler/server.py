@@ -233,7 +233,7 @@ class Scheduler:
             from zoofleet._serving.telemetry.metrics import MetricsServer  # imported only if enabled
             from zoofleet.scheduler.monitoring.metrics import SchedulerMetrics
 
-            metrics = SchedulerMetrics(self._queue.counts, self._fleet, self._store, self._config)
+            metrics = SchedulerMetrics(self._queue, self._fleet, self._store, self._config)
             self._metrics = MetricsServer(self._config.metrics_address, metrics.read)
 
     def _serve_page(self) -> None:
@@ -254,9 +254,7 @@ class Scheduler:
             self._http = WebServer(
                 config,
                 config.http_address,
-                HttpApi(
-                    config, self._access, self._router, queue.weights, queue.counts.http_requests, self._why_unready
-                ),
+                HttpApi(config, self._access, self._router, queue.weights, queue.counts, self._why_unready),
                 "HTTP API",
                 connections=config.max_connections,
                 grace=config.shutdown_grace,
@@ -268,7 +266,9 @@ class Scheduler:
         """Add all services to the server. A new service must also be listed in `_SERVICES` or `_REDIS_SERVICES`."""
         router, models = self._router, ModelsService(self._fleet, queue.weights)
         inference = InferenceProxy(self._fleet, router, models, queue, self._config)
-        self._server.add_generic_rpc_handlers((vision_proxy.handler(router, queue.weights, self._config),))
+        self._server.add_generic_rpc_handlers(
+            (vision_proxy.handler(router, queue.weights, self._config, queue.counts),)
+        )
         jobs_pb2_grpc.add_JobsServicer_to_server(self._jobs, self._server)
         dead_letters_pb2_grpc.add_DeadLettersServicer_to_server(DeadLettersService(self._letters, queue), self._server)
         models_pb2_grpc.add_ModelsServicer_to_server(models, self._server)

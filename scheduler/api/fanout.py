@@ -131,6 +131,11 @@ class SpreadStream:
         self._writing = asyncio.Lock()
         """Held from a result's first message to its last."""
 
+    @property
+    def is_answered(self) -> bool:
+        """Whether every item that the client has sent has its result."""
+        return not any(lane.unanswered for lane in self._lanes)
+
     async def run(self, requests: AsyncIterator[bytes]) -> None:
         """Proxy the stream until it ends.
 

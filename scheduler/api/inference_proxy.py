@@ -21,6 +21,7 @@ from zoofleet._wire.traffic import pool_of, traffic_metadata
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.inference import open_inference_pb2 as pb
 from zoofleet.inference.open_inference_pb2_grpc import GRPCInferenceServiceStub
+from zoofleet.scheduler.api.direct_calls import counted_call
 from zoofleet.scheduler.api.weights_service import callers_weights, pinned
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
@@ -80,6 +81,10 @@ class InferenceProxy(InferenceService):
 
     async def infer(self, request: pb.ModelInferRequest, context: _Context) -> bytes:
         """Run a request on a worker, and return the worker's serialized response unchanged."""
+        with counted_call(self._queue.counts, "open_inference"):
+            return await self._forward(request, context)
+
+    async def _forward(self, request: pb.ModelInferRequest, context: _Context) -> bytes:
         model = await pinned(self._weights, model_of(request.model_name, request.model_version))
         request.model_name, request.model_version = model.builder, model.weights
         if "precision" not in request.parameters:  # workers may have another default

@@ -24,12 +24,14 @@ from zoofleet._wire.status import DETAILS_KEY
 from zoofleet._wire.traffic import pool_of
 from zoofleet._wire.video_header import gather_options
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, UnavailableError
+from zoofleet.scheduler.api.direct_calls import IdleStreamCancelledError, counted_call
 from zoofleet.scheduler.api.fanout import Context, SpreadStream
 from zoofleet.scheduler.api.tenancy import worker_metadata
 from zoofleet.scheduler.api.weights_service import pin_tasks
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import WorkerRecord, unknown_here
 from zoofleet.scheduler.fleet.routing import Router, WorkerLostError, losing
+from zoofleet.scheduler.queue.stats import Counts
 from zoofleet.scheduler.queue.weights import WeightsRegistry
 from zoofleet.v1 import vision_pb2
 
@@ -42,13 +44,16 @@ _ATTEMPTS: Final = 2
 _Serve: TypeAlias = Callable[[bytes, AsyncIterator[bytes], Context], Awaitable[None]]
 
 
-def handler(router: Router, weights: WeightsRegistry, config: SchedulerConfig) -> grpc.GenericRpcHandler:
+def handler(
+    router: Router, weights: WeightsRegistry, config: SchedulerConfig, counts: Counts
+) -> grpc.GenericRpcHandler:
     """Return a gRPC handler for the `Vision` service that works on serialized messages.
 
     Args:
         router: chooses the workers.
         weights: resolves the names of custom weights.
         config: provides the default precision.
+        counts: counts the calls.
     """
     precision = kinds.precision_of(config.default_precision)
 
@@ -59,7 +64,8 @@ def handler(router: Router, weights: WeightsRegistry, config: SchedulerConfig) -
                 if first is None:
                     raise InvalidArgumentError("the stream has no message; accepted: a task or header first")
                 try:
-                    await serve(first, requests, context)
+                    with counted_call(counts, "grpc"):
+                        await serve(first, requests, context)
                 except WorkerLostError as lost:
                     await _abort(context, lost)
 
@@ -108,8 +114,14 @@ async def _serve_items(
     if (found := kinds.kind_of(model)) is not kind:
         raise InvalidArgumentError(f"{model} is served by {found.method}, not {kind.method}")
     first = request.SerializeToString()
+    stream = SpreadStream(router, kind, model, first, context, level=level_of(request.task))
     with weights.keeping([request.task]):
-        await SpreadStream(router, kind, model, first, context, level=level_of(request.task)).run(requests)
+        try:
+            await stream.run(requests)
+        except asyncio.CancelledError:
+            if stream.is_answered:
+                raise IdleStreamCancelledError from None
+            raise
 
 
 async def run_item(

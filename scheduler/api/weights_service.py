@@ -153,7 +153,7 @@ class WeightsService(models_pb2_grpc.WeightsServicer):
                 weights.create_time.GetCurrentTime()
                 await context.write(_Response(stage=_Response.STAGE_STORING))
                 async with aclosing(_data(call)) as data:
-                    await self._registry.add(model, weights, data)
+                    notes += await self._registry.add(model, weights, data)
                 return notes
         finally:
             call.cancel()
@@ -184,7 +184,25 @@ class WeightsService(models_pb2_grpc.WeightsServicer):
         self, request: models_pb2.GetWeightsRequest, context: _Context
     ) -> models_pb2.CustomWeights:
         async with aborting(context):
-            return await callers_weights(self._registry, _custom(request.model), request.tenant)
+            return await self._described(_custom(request.model), request.tenant)
+
+    async def _described(self, model: ModelName, tenant: str) -> models_pb2.CustomWeights:
+        weights = await callers_weights(self._registry, model, tenant)
+        if not model.digest:
+            weights.earlier_versions.extend(await self._registry.earlier_versions(model, weights.tenant))
+        return weights
+
+    async def RestoreWeights(  # noqa: D102, N802
+        self, request: models_pb2.RestoreWeightsRequest, context: _Context
+    ) -> models_pb2.CustomWeights:
+        async with aborting(context):
+            model, version = _custom(request.model), _custom(request.pinned_model)
+            if model.digest or not version.digest or version.builder != model.builder:
+                raise InvalidModelNameError(
+                    f"{version} as a version of {model}; accepted: a name, and {model.builder}@sha256:DIGEST"
+                )
+            await self._registry.restore(model, version, _tenant(request.tenant))
+            return await self._described(model, request.tenant)
 
     async def ListWeights(  # noqa: D102, N802
         self, request: models_pb2.ListWeightsRequest, context: _Context
@@ -201,11 +219,7 @@ class WeightsService(models_pb2_grpc.WeightsServicer):
         self, request: models_pb2.DeleteWeightsRequest, context: _Context
     ) -> models_pb2.DeleteWeightsResponse:
         async with aborting(context):
-            if (model := _custom(request.model)).digest:
-                raise InvalidModelNameError(
-                    f"{model} is a digest; accepted: the name that the weights were added under"
-                )
-            await self._registry.remove(model, _tenant(request.tenant))
+            await self._registry.remove(_custom(request.model), _tenant(request.tenant))
             return models_pb2.DeleteWeightsResponse()
 
     async def ReadWeights(  # noqa: D102, N802

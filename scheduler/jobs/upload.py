@@ -37,6 +37,7 @@ from zoofleet.errors import (
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.jobs.job_levels import raise_job_level
 from zoofleet.scheduler.jobs.legacy_digest import LegacyDigest
+from zoofleet.scheduler.jobs.repeats import Signature, as_repeat, check_run_key, signature_of
 from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
 from zoofleet.scheduler.jobs.skipped_uploads import SkippedUploads
 from zoofleet.scheduler.jobs.table_models import table_namings
@@ -120,6 +121,7 @@ class Upload:
         self._ttl = check_ttl(spec.job, config)
         self._spec.ttl.FromMilliseconds(round(self._ttl * 1000))
         self._request_id = check_request_id(spec.request_id)
+        self._run_key, self._announced_manifest = check_run_key(spec.run_key), spec.job.manifest_uri
         set_terms(self._spec, spec.job)
         self._spec.result_folders.extend(_checked_folders("result_folders", spec.job.result_folders, _RESULT_FOLDERS))
         self._spec.skip_done.extend(_checked_folders("skip_done", spec.job.skip_done, _EARLIER_OUTPUTS))
@@ -192,6 +194,7 @@ class Upload:
         made = await self._made()
         if made is None:
             await self._queue.check_tenant(self._spec.tenant)
+            signature = await self._sign()
             try:
                 if self._spec.HasField("output") and not self._spec.output.amends:
                     await self._queue.check_output(self._spec)
@@ -202,10 +205,10 @@ class Upload:
                 if self._spec.skip_done:
                     await expand_patterns(self._spec, self._config, _EARLIER_OUTPUTS)
                     await check_earlier_outputs(self._spec, self._config)
-            except AlreadyExistsError:
+            except AlreadyExistsError as error:
                 made = await self._made()  # a concurrent call with this request id may have just created the job
                 if made is None:
-                    raise
+                    raise await as_repeat(error, signature, self._spec, self._config) from None
         self._known = self._videos.is_dry_run = made is not None
         if made is None:
             found = await self._broken.find(self._request_id) if self._may_resume else None
@@ -219,6 +222,16 @@ class Upload:
             self._offer = found
             return Staged(found.item_count, found.items, self._config.max_item_bytes)
         return None
+
+    async def _sign(self) -> Signature | None:
+        """Make the job's id end with the request's signature, and return that. None if the request has none."""
+        if not (self._run_key and self._spec.HasField("output")) or self._spec.output.format == DELTA:
+            return None
+        signature = await signature_of(self._run_key, await self.resolved(), self._announced_manifest, self._config)
+        if signature is not None:
+            self._job_id = signature.signed(self._job_id)
+            self._videos = VideoWriter(self._queue, self._job_id, self._spec.tenant)
+        return signature
 
     async def add(self, request: jobs_pb2.CreateJobRequest) -> None:
         """Process the next message of the `CreateJob` stream after the spec.

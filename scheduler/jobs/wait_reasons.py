@@ -2,18 +2,55 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from typing import Final
+
+from google.rpc import status_pb2
 
 from zoofleet._catalog import ModelName
 from zoofleet._wire.levels import LEVEL
 from zoofleet._wire.status import to_status
 from zoofleet.errors import FailedPreconditionError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.queue.backlog import unfinished_jobs
 from zoofleet.scheduler.queue.job_policy import worker_level
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import FINISHED, JobRecord
+from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2
+
+_PAGE: Final = 200
+"""Maximum jobs that are read from Redis at once."""
+
+_MAX_OUTPUTS: Final = 10_000
+"""Maximum jobs with an incomplete output that are counted. Such a job may have no items left."""
+
+
+class Cause(StrEnum):
+    """The kind of a wait reason. The values are the labels of `zoofleet_waiting_jobs`."""
+
+    NO_WORKERS = auto()
+    MODEL = auto()
+    INPUT = auto()
+    HOST = auto()
+    OUTPUT = auto()
+    CLIENT = auto()
+    REDIS = auto()
+    PAUSED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class _Wait:
+    cause: Cause
+    status: status_pb2.Status
+
+    @classmethod
+    def of(cls, cause: Cause, error: ZoofleetError) -> _Wait:
+        return cls(cause, to_status(error))
 
 
 class WaitReasons:
@@ -32,47 +69,75 @@ class WaitReasons:
 
     async def to_protos(self, jobs: Sequence[JobRecord]) -> list[jobs_pb2.Job]:
         """Convert jobs to messages, and set `wait_reason` on each job that is blocked."""
-        to_run = {
-            job.job_id: []
+        messages = [job.to_proto() for job in jobs]
+        for message, wait in zip(messages, await self._waits(jobs), strict=True):
+            if wait is not None:
+                message.wait_reason.CopyFrom(wait.status)
+        return messages
+
+    async def count(self) -> Counter[Cause]:
+        """Return the number of blocked jobs of all tenants by cause.
+
+        Raises:
+            UnavailableError: Redis does not answer.
+        """
+        counts: Counter[Cause] = Counter()
+        tenants, with_outputs = await self._store.call_many(
+            [("HKEYS", f"{keys.ROOT}:bytes"), ("ZRANGE", f"{keys.ROOT}:outputs", 0, _MAX_OUTPUTS)]
+        )
+        ids = [each.decode() for each in {*await unfinished_jobs(self._store, tenants), *with_outputs}]
+        for first in range(0, len(ids), _PAGE):
+            page = ids[first : first + _PAGE]
+            hashes = await self._store.call_many([("HGETALL", keys.job(job_id)) for job_id in page])
+            jobs = [JobRecord.parse(job_id, fields) for job_id, fields in zip(page, hashes, strict=True) if fields]
+            counts.update(wait.cause for wait in await self._waits(jobs) if wait is not None)
+        return counts
+
+    async def _waits(self, jobs: Sequence[JobRecord]) -> list[_Wait | None]:
+        to_run = [
+            []
             if job.paused
             else [
                 (task.model, worker_level(job.spec, task, has_ranges=bool(job.ranges)), job.spec.pool)
                 for task in job.unfinished_tasks
             ]
             for job in jobs
-        }
-        reasons = {need: await self._wait_reason(*need) for need in sorted(set().union(*to_run.values()))}
-        messages = []
-        for job in jobs:
-            message = job.to_proto()
-            reason = next((reason for need in to_run[job.job_id] if (reason := reasons[need])), None)
-            if job.paused:
-                reason = FailedPreconditionError("the job is paused; resume it")
-            elif job.waits_for_output and job.output is None:
-                reason = UnavailableError("the job waits until the command that follows it has saved its results")
-            elif job.outcome not in FINISHED and job.output is not None and job.output.error is not None:
-                reason = UnavailableError(f"the output cannot be written: {job.output.error.message}")
-            elif reason is None and job.server_wait and not job.finished:
-                reason = UnavailableError(f"some items wait for their server: {job.server_wait}")
-            if job.hindrance is not None and not job.paused:
-                message.wait_reason.CopyFrom(job.hindrance)
-            elif reason is not None:
-                message.wait_reason.CopyFrom(to_status(reason))
-            messages.append(message)
-        return messages
+        ]
+        of_needs = {need: await self._wait_reason(*need) for need in sorted(set().union(*to_run))}
+        return [
+            _own_wait(job, next(filter(None, map(of_needs.get, needs)), None))
+            for job, needs in zip(jobs, to_run, strict=True)
+        ]
 
-    async def _wait_reason(self, model: str, level: int, pool: str) -> ZoofleetError | None:
+    async def _wait_reason(self, model: str, level: int, pool: str) -> _Wait | None:
         """Return the reason why no worker can run a model now, or None if there is no known obstacle."""
         if self._store.trouble is not None:
-            return self._store.trouble
+            return _Wait.of(Cause.REDIS, self._store.trouble)
         if not self._fleet.view and not pool:
-            return UnavailableError("no worker is registered")
+            return _Wait.of(Cause.NO_WORKERS, UnavailableError("no worker is registered"))
         if level > LEVEL:  # the task is too new for this scheduler to judge
             return None
         name = ModelName.parse(model)
         able = self._fleet.able(name, level=level, pool=pool)
         if not able:
-            return self._fleet.none_able(name, level=level, pool=pool)
+            return _Wait.of(Cause.NO_WORKERS, self._fleet.none_able(name, level=level, pool=pool))
         if any(model in worker.loaded for worker in able):
             return None
-        return await self._queue.refusal(model, pool)
+        refusal = await self._queue.refusal(model, pool)
+        return None if refusal is None else _Wait.of(Cause.MODEL, refusal)
+
+
+def _own_wait(job: JobRecord, for_workers: _Wait | None) -> _Wait | None:
+    """Return why a job waits. `for_workers` is why no worker can run it, which counts only without another cause."""
+    if job.paused:
+        return _Wait.of(Cause.PAUSED, FailedPreconditionError("the job is paused; resume it"))
+    if job.hindrance is not None:
+        return _Wait(Cause.INPUT, job.hindrance)
+    if job.waits_for_output and job.output is None:
+        unsaved = "the job waits until the command that follows it has saved its results"
+        return _Wait.of(Cause.CLIENT, UnavailableError(unsaved))
+    if job.outcome not in FINISHED and job.output is not None and job.output.error is not None:
+        return _Wait.of(Cause.OUTPUT, UnavailableError(f"the output cannot be written: {job.output.error.message}"))
+    if for_workers is None and job.server_wait and not job.finished:
+        return _Wait.of(Cause.HOST, UnavailableError(f"some items wait for their server: {job.server_wait}"))
+    return for_workers

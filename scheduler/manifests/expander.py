@@ -25,6 +25,7 @@ from zoofleet.scheduler.manifests.expansion import Expansion
 from zoofleet.scheduler.manifests.feed import LEAST_PAUSE, LONGEST_HOLD, ReadError, Reading, WrongDiskError
 from zoofleet.scheduler.manifests.modes import choose_mode, fallback_warning
 from zoofleet.scheduler.manifests.planning import Planner
+from zoofleet.scheduler.manifests.reader import manifest_error
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.queue.folder_marks import UNSHARED_SECONDS, UnsharedFolderError
 from zoofleet.scheduler.queue.queue import Queue
@@ -112,7 +113,7 @@ class Expander:
             if job.expanding:
                 await (Planner if job.ranges else Expansion)(self._reading, job, change).run()
         except ReadError as failure:
-            await self._queue.fail(job.job_id, failure.error)
+            await self._queue.fail(job.job_id, manifest_error(failure.error, job.spec.manifest_uri))
         except WrongDiskError as failure:
             await self._queue.warn(job.job_id, "input folder", str(failure))
             # A job restored from a Redis backup may already have ended and deleted its `FolderMark`. The mark never

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from zoofleet._inputs.reading.budget import SETTING
+from zoofleet._media.discovery import are_no_inputs
 from zoofleet._outputs.updates.done_items import DONE_REASONS, done_count
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.schemes import BUCKETS
@@ -20,6 +21,7 @@ from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     DataLossError,
+    EmptyInputError,
     InternalError,
     InvalidArgumentError,
     PermissionDeniedError,
@@ -243,7 +245,9 @@ class Feed:
         if reader.is_complete and not reader.first + reader.count + done:
             skipped = reader.listing.describe_skipped() if reader.listing else ""
             hint = ". To analyze videos, set a video option such as --frame-step 1" if "video" in found else ""
-            raise ReadError(InvalidArgumentError(f"{reader.uri} lists no items{skipped}; accepted: 1 or more{hint}"))
+            is_empty = are_no_inputs(reason for reason, count in found.items() if count)
+            error_type = EmptyInputError if is_empty else InvalidArgumentError
+            raise ReadError(error_type(f"{reader.uri} lists no items{skipped}; accepted: 1 or more{hint}"))
         self.check_count(reader.first + reader.count)
 
     def check_count(self, items: int) -> None:

@@ -23,7 +23,16 @@ from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.schemes import BUCKETS
 from zoofleet._storage.storage import Storage, refusing_credentials
-from zoofleet.errors import DataLossError, InvalidUriError, ResourceExhaustedError, UnavailableError, ZoofleetError
+from zoofleet._storage.uris import NO_OBJECTS, shown
+from zoofleet.errors import (
+    DataLossError,
+    EmptyFolderError,
+    InvalidUriError,
+    NotFoundError,
+    ResourceExhaustedError,
+    UnavailableError,
+    ZoofleetError,
+)
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing, is_brace_pattern
 from zoofleet.scheduler.manifests.paging import PagedReader
@@ -90,7 +99,7 @@ async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerC
             job.feature_level = max(job.feature_level, _TABLE_LEVEL)
             return True
         if is_listing(uri):
-            return any(is_shard(each) or is_list(uri) for each in islice(storage.list(uri), _CHECKED_FILES))
+            return any(is_shard(each) or is_list(uri) for each in _first_files(storage, uri))
         if is_tar(uri) and storage.is_web(uri):  # a download that ends in time is kept for the job
             storage.open(uri).close()
             return True
@@ -113,6 +122,21 @@ async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerC
                 column.type = typed.to_proto().type
             return has_parts
     return is_shard(uri)
+
+
+def manifest_error(error: ZoofleetError, uri: str) -> ZoofleetError:
+    """Return an EmptyFolderError if `error` says that the manifest `uri` has no objects, and otherwise `error`.
+
+    Other empty folders, such as that of an earlier output, must not look like a run with nothing to do.
+    """
+    return EmptyFolderError(str(error)) if str(error) == f"{shown(uri)}{NO_OBJECTS}" else error
+
+
+def _first_files(storage: Storage, uri: str) -> Iterator[str]:
+    try:
+        yield from islice(storage.list(uri), _CHECKED_FILES)
+    except NotFoundError as error:
+        raise manifest_error(error, uri) from None
 
 
 class ManifestReader(PagedReader[StagedItem]):

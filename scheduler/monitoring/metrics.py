@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import product
 from typing import Final
 
 from prometheus_client.core import Metric
@@ -16,9 +17,11 @@ from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, with
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.jobs.wait_reasons import Cause, WaitReasons
 from zoofleet.scheduler.monitoring.stream_metrics import stream_metrics
 from zoofleet.scheduler.monitoring.watchdog import STALLS
-from zoofleet.scheduler.queue.stats import MAX_TENANTS, Census, Censuses, Counts
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.stats import MAX_TENANTS, Census, Censuses
 from zoofleet.scheduler.reading.turns import budget_of
 from zoofleet.scheduler.store.store import Store
 from zoofleet.scheduler.streams.store import StreamStore
@@ -30,6 +33,10 @@ _MAX_MODELS: Final = 50
 
 _MAX_POOLS: Final = 50
 
+_PROTOCOLS: Final = ("grpc", "http", "open_inference")
+_ALERTED_CODES: Final = ("OK", "UNAVAILABLE", "INTERNAL", "DATA_LOSS")
+"""The codes whose series start at 0, because `rate` misses the first sample of a new series."""
+
 _ALL: Final = " Cluster-wide: every scheduler reports the same value, so aggregate with max, not sum."
 
 
@@ -37,14 +44,15 @@ class SchedulerMetrics:
     """Builds metrics from this scheduler's counters and from the cluster state in Redis.
 
     Args:
-        counts: this scheduler's counters.
+        queue: the queue, with this scheduler's counters.
         fleet: the live workers.
         store: the connection to Redis.
         config: the limits.
     """
 
-    def __init__(self, counts: Counts, fleet: Fleet, store: Store, config: SchedulerConfig) -> None:
-        self._counts = counts
+    def __init__(self, queue: Queue, fleet: Fleet, store: Store, config: SchedulerConfig) -> None:
+        self._counts = queue.counts
+        self._wait_reasons = WaitReasons(queue, fleet, store)
         self._fleet = fleet
         self._store = store
         self._config = config
@@ -56,12 +64,19 @@ class SchedulerMetrics:
         try:
             census = await self._censuses.latest()
             streams = [stream.to_proto() for stream in await self._streams.list()]
+            waits = await self._wait_reasons.count()
         except ZoofleetError:
             return [*self._own(is_answering=False), *self._workers()]
         return [
             *self._own(is_answering=True),
             *self._workers(),
             *self._queue(census),
+            gauge(
+                "zoofleet_waiting_jobs",
+                f"Jobs that cannot make progress, by the kind of their wait reason.{_ALL}",
+                {cause.value: waits[cause] for cause in Cause},
+                "reason",
+            ),
             *self._tenants(census),
             *stream_metrics(streams, _ALL),
         ]
@@ -123,6 +138,13 @@ class SchedulerMetrics:
             "zoofleet_scheduler_http_requests_total",
             "Requests to this scheduler's HTTP API, by status code; 499 if the client disconnected first.",
             {"200": 0} | counts.http_requests,
+            "code",
+        )
+        yield counter(
+            "zoofleet_scheduler_direct_calls_total",
+            "Direct calls to this scheduler, by protocol and gRPC status code. A stream of items is one call.",
+            dict.fromkeys(product(_PROTOCOLS, _ALERTED_CODES), 0) | counts.direct_calls,
+            "protocol",
             "code",
         )
         yield counter(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -46,11 +47,10 @@ class Backlog(NamedTuple):
         return max(self.results - self.leased, 0)
 
 
-async def count_backlog(store: Store) -> list[Backlog]:
-    """Return the backlog of each task of the unfinished jobs, except paused ones.
+async def unfinished_jobs(store: Store, tenants: Iterable[bytes] = ()) -> list[bytes]:
+    """Return the ids of the jobs that have items queued, postponed, running or still to be read.
 
-    Raises:
-        UnavailableError: Redis does not answer.
+    A tenant whose jobs are all paused has no such items. To get its jobs too, name it in `tenants`.
     """
     lanes, running, postponed, alone, expanding = await store.call_many(
         [
@@ -64,11 +64,20 @@ async def count_backlog(store: Store) -> list[Backlog]:
     # Use the tenants' active sets, which keep a job until it ends, so that a job that moves between the two round trips
     # is not missed.
     members = await store.call_many(
-        [("SMEMBERS", keys.tenant_active(tenant.decode())) for tenant in {*lanes, *running}]
+        [("SMEMBERS", keys.tenant_active(tenant.decode())) for tenant in {*lanes, *running, *tenants}]
         + [("ZRANGE", f"{keys.ROOT}:lane:~:{model.decode()}", 0, _MOST_JOBS) for model in alone]
     )
     # A lane entry starts with its job id.
-    jobs = list({member.partition(b":")[0] for member in chain(postponed, expanding, *members)})[:_MOST_JOBS]
+    return list({member.partition(b":")[0] for member in chain(postponed, expanding, *members)})[:_MOST_JOBS]
+
+
+async def count_backlog(store: Store) -> list[Backlog]:
+    """Return the backlog of each task of the unfinished jobs, except paused ones.
+
+    Raises:
+        UnavailableError: Redis does not answer.
+    """
+    jobs = await unfinished_jobs(store)
     return [
         Backlog(
             tenant.decode(),

@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from dataclasses import dataclass, replace
 
 from zoofleet._catalog import ModelName
-from zoofleet.errors import UnknownWeightsError
+from zoofleet.errors import InvalidModelNameError, UnknownWeightsError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.weights import WeightsRegistry
@@ -71,18 +71,30 @@ class SharedWeights(WeightsRegistry):
             self._summaries |= {entry: await shared.summary(*entry) for entry in names.items()}
         return names
 
+    async def earlier_versions(self, name: ModelName, tenant: str) -> list[models_pb2.WeightsVersion]:
+        """Return a name's earlier versions in the other cluster."""
+        async with self._shared() as shared:
+            return await shared.earlier_versions(name, tenant)
+
     async def summary(self, name: str, digest: str) -> models_pb2.CustomWeights | None:
         """Return a summary that `names` has cached, or None."""
         return self._summaries.get((name, digest))
 
-    async def add(self, name: ModelName, weights: models_pb2.CustomWeights, data: AsyncIterator[bytes]) -> None:
+    async def add(self, name: ModelName, weights: models_pb2.CustomWeights, data: AsyncIterator[bytes]) -> list[str]:
         """Store weights here and in the other cluster."""
         pinned = ModelName.parse(weights.pinned_model)
         await self._own.add(pinned, weights, data)  # stored by digest only, until the other cluster has them
         async with self._copying, self._shared() as shared:
             await shared.collect_once()  # collect its garbage here, because `zoofleet up` may never run
-            await _copy(name, weights, self._own, shared)
+            notes = await _copy(name, weights, self._own, shared)
             await self._forget(name, weights.tenant)
+        return notes
+
+    async def restore(self, name: ModelName, version: ModelName, tenant: str) -> None:
+        """Restore an earlier version in the other cluster."""
+        async with self._copying, self._shared() as shared:
+            await shared.restore(name, version, tenant)
+            await self._forget(name, tenant)
 
     async def remove(self, name: ModelName, tenant: str) -> None:
         """Remove a name here and in the other cluster."""
@@ -91,11 +103,11 @@ class SharedWeights(WeightsRegistry):
             await self._forget(name, tenant)
 
     async def _forget(self, name: ModelName, tenant: str) -> None:
-        with suppress(UnknownWeightsError):
+        with suppress(UnknownWeightsError, InvalidModelNameError):
             await self._own.remove(name, tenant)
 
 
 async def _copy(
     name: ModelName, weights: models_pb2.CustomWeights, source: WeightsRegistry, target: WeightsRegistry
-) -> None:
-    await target.add(name, weights, source.read(ModelName.parse(weights.pinned_model)))
+) -> list[str]:
+    return await target.add(name, weights, source.read(ModelName.parse(weights.pinned_model)))

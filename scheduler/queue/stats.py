@@ -53,6 +53,7 @@ class Counts:
         failed_jobs: the jobs that have failed on any scheduler.
         output_errors: failed attempts to write an output.
         http_requests: requests to the HTTP API, by status.
+        direct_calls: the direct calls that have ended, by protocol and the name of their gRPC status code.
     """
 
     claims: Counter[str] = field(default_factory=Counter)
@@ -74,6 +75,7 @@ class Counts:
     failed_jobs: int = 0
     output_errors: int = 0
     http_requests: Counter[str] = field(default_factory=Counter)
+    direct_calls: Counter[tuple[str, str]] = field(default_factory=Counter)
     _tenants: Names = field(default_factory=lambda: Names(MAX_TENANTS))
 
     def leased(self, tenant: str, items: int) -> None:

@@ -1,7 +1,8 @@
 """The registry of custom weights: tenants' names and records in Redis, and the files in the blob store.
 
 A name points at a digest. Jobs, queues and workers see only the digest, which covers the tenant, so tenants never
-collide. Weights are deleted once no name, open call, unfinished job, stream or dead letter refers to them.
+collide. Replaced weights stay as earlier versions of their name, until the tenant's quota needs their space. Weights
+are deleted once no name, version, open call, unfinished job, stream or dead letter refers to them.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from zoofleet._wire.limits import MAX_TASKS
 from zoofleet.errors import (
     AbortedError,
     FailedPreconditionError,
+    InvalidModelNameError,
     InvalidWeightsError,
     NotFoundError,
     ResourceExhaustedError,
@@ -124,6 +126,16 @@ class WeightsRegistry:
         found = await self._store.call("HGETALL", keys.tenant_weights(tenant))
         return {name.decode(): digest.decode() for name, digest in found.items()}
 
+    async def earlier_versions(self, name: ModelName, tenant: str) -> list[models_pb2.WeightsVersion]:
+        """Return the weights that a tenant's name pointed at before, the most recently replaced first."""
+        flat = await self._store.call("ZREVRANGE", keys.tenant_versions(tenant), 0, -1, "WITHSCORES")
+        versions = []
+        for entry, time in zip(flat[::2], flat[1::2], strict=True):
+            if (parts := entry.decode().split(" "))[0] == str(name):
+                versions.append(models_pb2.WeightsVersion(pinned_model=str(ModelName.pinned(name.builder, parts[1]))))
+                versions[-1].replace_time.FromMilliseconds(int(float(time)))
+        return versions
+
     async def summary(self, name: str, digest: str) -> models_pb2.CustomWeights | None:
         """Return the weights of an entry of `names` without their categories, or None if they are gone."""
         info = await self._store.call("HGET", keys.weights(digest), "info")
@@ -160,8 +172,11 @@ class WeightsRegistry:
                 f"an upload of {size} bytes; accepted: at most {limit} (max_tenant_weights_bytes)"
             )
 
-    async def add(self, name: ModelName, weights: models_pb2.CustomWeights, data: AsyncIterator[bytes]) -> None:
+    async def add(self, name: ModelName, weights: models_pb2.CustomWeights, data: AsyncIterator[bytes]) -> list[str]:
         """Store converted weights, and point their tenant's name at them. On an error, nothing is registered.
+
+        Returns:
+            A note for each earlier version that was deleted to make room.
 
         Raises:
             ResourceExhaustedError: the tenant is over its quota, or the blob store is full.
@@ -182,7 +197,11 @@ class WeightsRegistry:
         record = pinned.digest, weights.SerializeToString(), weights.size_bytes, folder
         outcome = await self._store.run("name_weights", tenant, str(name), *record, limit, _MAX_NAMES)
         if outcome == b"OK":
-            return
+            return []
+        if isinstance(outcome, list):
+            notes = [_eviction_note(*entry.decode().split(" ")) for entry in outcome]
+            _log.info("tenant %r: %s", tenant, "; ".join(notes))
+            return notes
         await self._store.run("schedule_weights_deletion", folder, 0)
         if outcome == b"EXPIRED":
             raise AbortedError("storing the weights took longer than upload_timeout; try again")
@@ -194,14 +213,30 @@ class WeightsRegistry:
             "last job has finished"
         )
 
+    async def restore(self, name: ModelName, version: ModelName, tenant: str) -> None:
+        """Point a tenant's name at one of its earlier versions. The current weights become an earlier version.
+
+        Raises:
+            UnknownWeightsError: the name has no such version.
+        """
+        if await self._store.run("name_weights", tenant, str(name), version.digest) != b"OK":
+            known = [each.pinned_model for each in await self.earlier_versions(name, tenant)][:_SUGGESTIONS]
+            raise UnknownWeightsError(f"{name} has no earlier version {version}; it has {', '.join(known) or 'none'}")
+
     async def remove(self, name: ModelName, tenant: str) -> None:
-        """Remove a tenant's name. Jobs that use the weights keep them.
+        """Remove a tenant's name with its earlier versions, or one such version by its digest. Jobs keep their weights.
 
         Raises:
             UnknownWeightsError: the tenant has no such name.
+            InvalidModelNameError: the digest is no earlier version.
         """
-        if await self._store.run("name_weights", tenant, str(name), "") != b"OK":
-            raise await self._unknown(name, tenant)
+        if await self._store.run("name_weights", tenant, "" if name.digest else str(name), name.digest) == b"OK":
+            return
+        if name.digest:
+            raise InvalidModelNameError(
+                f"{name} is a digest; accepted: an earlier version, or the name that the weights were added under"
+            )
+        raise await self._unknown(name, tenant)
 
     async def read(self, model: ModelName) -> AsyncIterator[bytes]:
         """Yield the stored file of any tenant's pinned weights, in parts.
@@ -296,7 +331,17 @@ class WeightsRegistry:
 
     async def _unknown(self, model: ModelName, tenant: str) -> UnknownWeightsError:
         names = (name.partition("@") for name in sorted(await self.names(tenant)))
-        return model.unknown([own for builder, _, own in names if builder == model.builder][:_SUGGESTIONS])
+        error = model.unknown([own for builder, _, own in names if builder == model.builder][:_SUGGESTIONS])
+        if model.digest:
+            return UnknownWeightsError(
+                f"{error}. Earlier versions are deleted with their name, or at the tenant's quota"
+            )
+        return error
+
+
+def _eviction_note(name: str, digest: str) -> str:
+    version = ModelName.pinned(name.partition("@")[0], digest)
+    return f"deleted {version}, an earlier version of {name}, to stay within the quota (max_tenant_weights_bytes)"
 
 
 async def _parts(data: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

@@ -121,9 +121,12 @@ Blob store and custom weights:
     blobs:trash         zset    Files and folders to delete, by time. [They are deleted]
     blobs:sweep         string  Exists if a scheduler has recently searched for orphaned files. [After upload_timeout]
     weights:{digest}    hash    Custom weights: info (serialized CustomWeights), tenant, bytes, folder (in the blob
-                                store), names (how many point at them).
-                                [No name, unfinished job, stream or dead letter refers to them]
+                                store), names (how many names and earlier versions point at them), used (when they
+                                were last looked up by digest), evicted (the quota has removed their version).
+                                [No name, version, unfinished job, stream or dead letter refers to them]
     tenant:{t}:weights  hash    Name of custom weights -> digest. [Name is removed]
+    tenant:{t}:weights_versions
+                        zset    `NAME DIGEST` of replaced weights, by time. [Name is removed, or the quota is reached]
     weights_bytes       hash    Tenant -> bytes of its custom weights. [At 0]
     weights_converting  string  Tells the autoscaler that a checkpoint needs a worker to convert it. [After 5 s]
     blobs:unnamed_weights
@@ -345,6 +348,11 @@ def tenant_active(tenant: str) -> str:
 def tenant_weights(tenant: str) -> str:
     """Return the key of the hash of a tenant's names for custom weights."""
     return f"{ROOT}:tenant:{tenant}:weights"
+
+
+def tenant_versions(tenant: str) -> str:
+    """Return the key of the sorted set of the earlier versions of a tenant's custom weights."""
+    return f"{ROOT}:tenant:{tenant}:weights_versions"
 
 
 def weights(digest: str) -> str:

@@ -6,15 +6,18 @@
     │   ├── UsageError                  arguments that do not fit together
     │   ├── InvalidUriError             a row of a list without a usable URI
     │   ├── InvalidMediaError           an image or video that cannot be decoded
+    │   │   └── EmptyInputError         a folder, glob or list without any input
     │   └── ItemTooLargeError           over the byte or pixel limit
     ├── NotFoundError
     │   ├── UnknownModelError
     │   │   └── ModelFileNotFoundError  a missing model file or folder; also a UsageError
     │   ├── UnknownWeightsError
     │   ├── MediaNotFoundError          a missing file; also an InvalidMediaError
+    │   ├── EmptyFolderError            a bucket's folder without objects, as a job's manifest
     │   ├── JobNotFoundError
     │   └── WorkerNotFoundError
     ├── AlreadyExistsError
+    │   └── RepeatedJobError            the output folder belongs to the same request
     ├── UnauthenticatedError            missing or invalid credentials
     ├── PermissionDeniedError
     │   └── MediaPermissionError        an unreadable file; also an InvalidMediaError
@@ -59,6 +62,8 @@ __all__ = [
     "DeadlineExceededError",
     "DeferredError",
     "DeviceHungError",
+    "EmptyFolderError",
+    "EmptyInputError",
     "FailedPreconditionError",
     "HostDownError",
     "IncompleteRunError",
@@ -80,6 +85,7 @@ __all__ = [
     "PermissionDeniedError",
     "PoisonItemError",
     "ProxyUnavailableError",
+    "RepeatedJobError",
     "ResourceExhaustedError",
     "SourceUnavailableError",
     "ThrottledError",
@@ -122,7 +128,7 @@ class InvalidModelNameError(InvalidArgumentError):
 
 
 class InvalidUriError(InvalidArgumentError):
-    """A row of a manifest lacks a URI, or has a valid `item_id` but a malformed URI."""
+    """A row of a manifest lacks a URI, has several in one cell, or has a valid `item_id` but a malformed URI."""
 
 
 class UsageError(InvalidArgumentError):
@@ -131,6 +137,10 @@ class UsageError(InvalidArgumentError):
 
 class InvalidMediaError(InvalidArgumentError):
     """An image or video cannot be decoded."""
+
+
+class EmptyInputError(InvalidMediaError):
+    """A folder, glob or list has no input, and no file that could have been meant as one."""
 
 
 class ItemTooLargeError(InvalidArgumentError):
@@ -168,6 +178,10 @@ class MediaNotFoundError(NotFoundError, InvalidMediaError, FileNotFoundError):
     """An item's file does not exist. The message names the path."""
 
 
+class EmptyFolderError(NotFoundError):
+    """The bucket's folder that a job's manifest names has no objects. Buckets have no empty folders."""
+
+
 class JobNotFoundError(NotFoundError):
     """No job has this name, or the job has expired."""
 
@@ -189,6 +203,24 @@ class AlreadyExistsError(ZoofleetError):
     def __init__(self, message: str = "", resource: str = "") -> None:
         super().__init__(message)
         self.resource = resource
+
+
+class RepeatedJobError(AlreadyExistsError):
+    """The output folder belongs to a job with the same `run_key`, tasks and input, so no job was created.
+
+    Args:
+        message: the folder and the job.
+        resource: the job's name.
+        result_count: the number of results in the folder, including errors. None if the job is still running.
+        error_count: the number of those results that are errors.
+    """
+
+    def __init__(
+        self, message: str = "", resource: str = "", result_count: int | None = None, error_count: int = 0
+    ) -> None:
+        super().__init__(message, resource)
+        self.result_count = result_count
+        self.error_count = error_count
 
 
 class UnauthenticatedError(ZoofleetError):

@@ -136,6 +136,29 @@ def test_the_list_of_loaded_models_names_custom_weights(up, client, home):
     block_until(lambda: MODEL in listing().stdout, "the model is not listed by its name")
 
 
+def test_a_replaced_version_can_be_pinned_and_rolled_back_to(up, client, tmp_path, photo):
+    name, versions = f"{BUILDER}@prod", []
+    for label in range(2):
+        model = get_model(BUILDER, num_classes=2)
+        with torch.no_grad():
+            model.fc.bias[label] = 1000
+        torch.save(model.state_dict(), tmp_path / "model.pth")
+        versions.append(client.add_weights(name, tmp_path / "model.pth", tenant="default").pinned_model)
+
+    def labels():
+        return [int(client.classify(photo, model=each).labels[0]) for each in (name, *versions)]
+
+    assert labels() == [1, 0, 1]
+    assert re.search(f"earlier +{versions[0]}, until", zoofleet("models", "show", name, address=up.address).stdout)
+    assert zoofleet("models", "rollback", name, address=up.address).stdout == f"{name} is now {versions[0]}\n"
+    block_until(lambda: labels() == [0, 0, 1], "the client's open stream to end")
+    with pytest.raises(UnknownWeightsError):
+        client.restore_weights(name, versions[1], tenant="other")
+    assert client.restore_weights(name, versions[1]).pinned_model == versions[1]
+    assert labels() == [1, 0, 1]
+    client.remove_weights(name)
+
+
 def test_segmentation(client, tmp_path, photo):
     builder, pixels = "lraspp_mobilenet_v3_large", transforms.SemanticSegmentation(resize_size=128)(photo)[None]
     model = calibrated(builder, pixels, num_classes=3, weights_backbone=None)

@@ -189,6 +189,8 @@ SCHEDULER = 'zoofleet_build_info{program="scheduler",version="1"}'
 WAITING = 'zoofleet_queue_items{model="m",instance="%s"}'
 READY = 'zoofleet_workers{state="ready",instance="%s"}'
 RESULTS = 'zoofleet_scheduler_results_total{outcome="%s"}'
+BLOCKED = 'zoofleet_waiting_jobs{reason="%s"}'
+CALLS = 'zoofleet_scheduler_direct_calls_total{protocol="grpc",code="%s"}'
 UP = 'zoofleet_stream_up{tenant="a",stream="%s"}'
 
 FIRING: dict[str, dict[str, str]] = {
@@ -197,7 +199,9 @@ FIRING: dict[str, dict[str, str]] = {
         'zoofleet_scheduler_redis_ready{instance="a"}': "1x60",
         'zoofleet_scheduler_redis_ready{instance="b"}': "0x60",
     },
-    "ZoofleetNoWorkers": {WAITING % "a": "5x60", WAITING % "b": "5x60", READY % "a": "0x60", READY % "b": "0x60"},
+    "ZoofleetNoWorkers": {BLOCKED % "no_workers": "1x60"},
+    "ZoofleetJobsBlocked": {BLOCKED % "model": "0x45 2x15"},
+    "ZoofleetCallsFail": {CALLS % "UNAVAILABLE": "0+5x60"},
     "ZoofleetQueueStuck": {
         WAITING % "a": "5x60",
         READY % "a": "2x60",
@@ -229,6 +233,11 @@ WELL = {
     READY % "a": "2x90",
     RESULTS % "ok": "0+9x90",
     RESULTS % "error": "0+1x90",
+    BLOCKED % "no_workers": "0x50 1x4 0x40",  # a pool scales up from zero
+    BLOCKED % "paused": "1x90",
+    CALLS % "OK": "0+20x90",
+    CALLS % "UNAVAILABLE": "0x46 40 80 120x40",
+    CALLS % "INVALID_ARGUMENT": "0+20x90",
     'zoofleet_scheduler_releases_total{cause="died"}': "4x90",
     'zoofleet_scheduler_releases_total{cause="innocent"}': "0+5x90",
     'zoofleet_scheduler_stalls_total{what="job"}': "2x90",

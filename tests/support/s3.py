@@ -22,8 +22,9 @@ def point_at(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
 def empty_bucket(files) -> None:
     """Create the bucket, or empty it: moto keeps its buckets for the life of the process."""
     files.makedirs("bucket", exist_ok=True)
-    if left := files.find("bucket"):
-        files.rm(left)
+    # `files.rm` would take keys such as `[g]` for patterns.
+    while left := files.call_s3("list_objects_v2", Bucket="bucket").get("Contents"):
+        files.call_s3("delete_objects", Bucket="bucket", Delete={"Objects": [{"Key": each["Key"]} for each in left]})
     files.invalidate_cache()
 
 

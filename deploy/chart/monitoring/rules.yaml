@@ -28,14 +28,34 @@ spec:
             description: At least one scheduler finds Redis unreachable, full or short of replicas. Jobs are stalled.
             runbook_url: docs/monitoring.md#zoofleetredisnotready
         - alert: ZoofleetNoWorkers
-          expr: max(zoofleet_workers{state="ready"}) == 0 and on () sum(max by (model) (zoofleet_queue_items)) > 0
+          expr: max(zoofleet_waiting_jobs{reason="no_workers"}) > 0
           for: 10m
           labels:
             severity: critical
           annotations:
-            summary: Items are queued but no worker is ready
-            description: Items are queued, and no worker has been ready for 10 minutes.
+            summary: Jobs are queued, but no worker can run them
+            description: For 10 minutes, jobs have had no ready worker for their pool, model or options.
             runbook_url: docs/monitoring.md#zoofleetnoworkers
+        - alert: ZoofleetJobsBlocked
+          expr: max by (reason) (zoofleet_waiting_jobs{reason=~"model|input|client"}) > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: Jobs are blocked
+            description: '{{ $value }} jobs are blocked, and some have been for 5 minutes. Reason: {{ $labels.reason }}.'
+            runbook_url: docs/monitoring.md#zoofleetjobsblocked
+        - alert: ZoofleetCallsFail
+          expr: |
+            sum by (protocol) (rate(zoofleet_scheduler_direct_calls_total{code=~"UNAVAILABLE|INTERNAL|DATA_LOSS"}[5m]))
+            / sum by (protocol) (rate(zoofleet_scheduler_direct_calls_total[5m])) > 0.05
+          for: 10m
+          labels:
+            severity: critical
+          annotations:
+            summary: Direct calls are failing
+            description: '{{ $value | humanizePercentage }} of the calls over {{ $labels.protocol }} fail in the cluster.'
+            runbook_url: docs/monitoring.md#zoofleetcallsfail
         - alert: ZoofleetQueueStuck
           expr: |
             sum(max by (model) (zoofleet_queue_items)) > 0

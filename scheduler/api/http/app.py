@@ -7,7 +7,6 @@ import base64
 import json
 import math
 import re
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -35,6 +34,7 @@ from zoofleet.errors import (
     UnavailableError,
     ZoofleetError,
 )
+from zoofleet.scheduler.api.direct_calls import counted_call
 from zoofleet.scheduler.api.http.bodies import Bodies
 from zoofleet.scheduler.api.http.openapi import description
 from zoofleet.scheduler.api.http.query import parse_query
@@ -43,6 +43,7 @@ from zoofleet.scheduler.api.vision_proxy import complete, run_item
 from zoofleet.scheduler.api.web_server import PeerCheck, certificate_names
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.routing import Router
+from zoofleet.scheduler.queue.stats import Counts
 from zoofleet.scheduler.queue.weights import WeightsRegistry
 from zoofleet.v1 import vision_pb2
 
@@ -88,7 +89,7 @@ class HttpApi:
         access: the gRPC server's authentication, so that tenant limits cover both. None without authentication.
         router: chooses the workers.
         weights: resolves the names of custom weights.
-        statuses: counts the requests by their status.
+        counts: counts the requests by their status.
         unready: returns why the scheduler is not ready, or an empty string if it is ready.
     """
 
@@ -98,14 +99,14 @@ class HttpApi:
         access: Access | None,
         router: Router,
         weights: WeightsRegistry,
-        statuses: Counter[str],
+        counts: Counts,
         unready: Callable[[], str],
     ) -> None:
         self._config = config
         self._access = access
         self._router = router
         self._weights = weights
-        self._statuses = statuses
+        self._counts = counts
         self._unready = unready
         self._peers = PeerCheck(config, config.http_address or "")
         self._bodies = Bodies(config)
@@ -122,7 +123,7 @@ class HttpApi:
                 answer = _failure(error)
             except Exception:  # noqa: BLE001 - no traceback may reach a client
                 answer = _failure(fault("an HTTP request"))
-            self._statuses[str(answer.status)] += 1
+            self._counts.http_requests[str(answer.status)] += 1
             with suppress(TimeoutError):  # the server closes a connection whose response is incomplete
                 async with asyncio.timeout(self._config.http_timeout):
                     await _send(answer, send)
@@ -149,7 +150,8 @@ class HttpApi:
             return await self._models()
         if predict is None:
             return _Answer(200, _json(description(authenticates=self._access is not None)))
-        return await self._predict(request, predict[1], stack)
+        with counted_call(self._counts, "http", ClientDisconnect):
+            return await self._predict(request, predict[1], stack)
 
     async def _models(self) -> _Answer:
         names = [*sorted(builders()), *sorted(await self._weights.names(tenant_of_job("") or "default"))]

@@ -26,7 +26,7 @@ PANELS: Final = {
     "Clips and flow": "",
     "Manifests": "--manifest",
     "Classes": "--categories --keypoint-names",
-    "Job": "--detach --priority --deadline --max-error-share --retries",
+    "Job": "--detach --priority --deadline --max-error-share --detailed-exit-codes --retries",
     "Cluster": "--replace --force --pool --tenant --address",
 }
 """The help panels in display order, each with its options. An option's own `rich_help_panel` takes precedence."""
@@ -69,6 +69,7 @@ EXAMPLES: Final = {
     "models add onnx_detector@parts best.onnx",
     "models export": "models export hf://facebook/detr-resnet-50 detr/",
     "models quantize": "models quantize resnet18@parts parts-int8 photos/",
+    "models rollback": "models rollback resnet18@parts",
     "models delete": "models delete resnet18@parts",
     "models pull": "models pull resnet50 --dir mirror/",
     "models pin": "models pin resnet50 --worker workers/gpu-0",
@@ -151,9 +152,17 @@ def _parse(parse_args: Callable[[Any, list[str]], list[str]], path: str, context
         if words[0] in names.split():
             context.fail(f"No such command: {words[0]}. The equivalent is 'zoofleet {ours}'.")
     runs = not (isinstance(context.command, TyperGroup) or context.resilient_parsing or {"-h", "--help"} & set(words))
-    if runs and (lines := explain(path, context.command.params, words)):
-        context.fail("\n".join(lines))
-    return parse_args(context, words)
+    prints_json = runs and path == "submit" and "--json" in words
+    try:
+        if runs and (lines := explain(path, context.command.params, words)):
+            context.fail("\n".join(lines))
+        return parse_args(context, words)
+    except Exception as error:
+        if prints_json:  # the command does not run, but its caller expects an object
+            from zoofleet._cli.run_outcome import Outcome
+
+            Outcome(None).print_json(error)
+        raise
 
 
 def _print_help(path: str, context: Any, _formatter: Any) -> None:

@@ -16,7 +16,7 @@ from zoofleet._cli.connection import cluster_of, model_name
 from zoofleet._cli.listing import AsJson, fields_of, print_json, print_list
 from zoofleet._cli.model_classes import print_class_list, print_classes
 from zoofleet._cli.options import Address, complete_model, local_path
-from zoofleet._cli.weights import Tenant, add, custom_weights, export, print_weights, quantize, remove
+from zoofleet._cli.weights import Tenant, add, custom_weights, export, print_weights, quantize, remove, rollback
 from zoofleet._kinds import KINDS
 from zoofleet._runs.cluster import connect
 from zoofleet._terminal.console import escape, format_bytes, print_error, stdout, table
@@ -281,6 +281,7 @@ def _show_onnx_models(builder: str, weights: Sequence[CustomWeights], as_json: b
 app.command()(export)
 app.command()(add)
 app.command()(quantize)
+app.command()(rollback)
 app.command("delete")(remove)
 
 

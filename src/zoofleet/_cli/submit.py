@@ -11,20 +11,24 @@ import typer
 from zoofleet._cli.connection import cluster_of, model_names
 from zoofleet._cli.options import Address, Models, Pool, Verbose, deadline_at, given_flags, usage_errors, warn_unused
 from zoofleet._cli.recordings import recording_of
+from zoofleet._cli.run_outcome import Outcome
 from zoofleet._cli.signals import interrupted_by_signals
 from zoofleet._cli.tasks import given_of, in_videos, takes_task_options, tasks_of
 from zoofleet._formats import Format
 from zoofleet._runs.identity import RunIdentity, digest
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet._wire.locations import is_uri
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 
 if TYPE_CHECKING:
     from zoofleet._runs.report import Report
     from zoofleet._runs.submission import Request
 
+_OF_OUTCOME: Final = ("as_json", "detailed_exit_codes")
+
 _NOT_OF_TASKS: Final = (
     *("paths", "manifest", "out", "output_uri", "output_format", "annotate", "annotate_limit"),
-    *("priority", "deadline", "max_error_share", "retries", "address"),
+    *("priority", "deadline", "max_error_share", "retries", "address", *_OF_OUTCOME),
 )
 """The parameters of `submit` that do not affect an item's result. They are left out of the hash of task options by
 which a repeated command finds its interrupted run."""
@@ -193,6 +197,16 @@ def submit(
         ),
     ] = "",
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Queue the job, print its name and exit.")] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print the outcome as one JSON object, and all else on standard error.")
+    ] = False,
+    detailed_exit_codes: Annotated[
+        bool,
+        typer.Option(
+            "--detailed-exit-codes",
+            help="Exit with 0 if the errors are within --max-error-share, and with 99 if there was nothing to do.",
+        ),
+    ] = False,
     pool: Pool = "",
     address: Address = DEFAULT_ADDRESS,
     _verbose: Verbose = False,
@@ -219,24 +233,25 @@ def submit(
     resume a run into a local folder or a Delta table, repeat the command.
 
     The exit code is 1 if an item failed or the job ended early, and 130 after
-    Ctrl-C.
+    Ctrl-C. For scheduled runs, see --detailed-exit-codes and --json.
     """
     context.with_resource(interrupted_by_signals())  # entered first, so it also covers the cluster's shutdown
-    cluster = cluster_of(context, identity := _identity(context))
-    cluster.start_early()
-    from zoofleet import Manifest
-    from zoofleet._runs.destination import Destination
-    from zoofleet._runs.input_order import order_of
-    from zoofleet._runs.inputs import manifest_among, manifest_uri
-    from zoofleet._runs.running import run
-    from zoofleet._runs.submission import Request
+    outcome = Outcome(output_uri or (out if is_uri(out) or not detach else None), detaches=detach)
+    with outcome.reporting(as_json=as_json, is_detailed=detailed_exit_codes), usage_errors():
+        cluster = cluster_of(context, identity := _identity(context))
+        cluster.start_early()
+        from zoofleet import Manifest
+        from zoofleet._runs.destination import Destination
+        from zoofleet._runs.input_order import order_of
+        from zoofleet._runs.inputs import manifest_among, manifest_uri
+        from zoofleet._runs.running import run
+        from zoofleet._runs.submission import Request
 
-    if bool(paths) == bool(manifest):
-        raise typer.BadParameter("pass either files or --manifest")
-    recording = recording_of(start_time, since, until, time_zone, layout, joined=one_recording)
-    sampled = bool(recording or given_of(options, VIDEO_OPTIONS))
-    form = output_format if given_flags(context, "output_format") else None
-    with usage_errors():
+        if bool(paths) == bool(manifest):
+            raise typer.BadParameter("pass either files or --manifest")
+        recording = recording_of(start_time, since, until, time_zone, layout, joined=one_recording)
+        sampled = bool(recording or given_of(options, VIDEO_OPTIONS))
+        form = output_format if given_flags(context, "output_format") else None
         manifest = manifest or manifest_among(paths or (), sampled=sampled)
         if prune_all and not manifest:
             raise typer.BadParameter("--prune-all needs --manifest")
@@ -263,17 +278,20 @@ def submit(
             retries=retries,
             detach=detach,
             match=order_of(listed or paths or ()),
+            tolerates_errors=detailed_exit_codes,
+            on_queued=outcome.queued.extend,
         )
         _warn_of_unused_options(context, request)
-        report = run(cluster, request)
-        _warn_if_nothing_was_drawn(context, request, report)
-        raise typer.Exit(report.exit_code)
+        outcome.report = run(cluster, request)
+        _warn_if_nothing_was_drawn(context, request, outcome.report)
 
 
 def _identity(context: typer.Context) -> RunIdentity:
     given = context.params
     tasks = sorted((name, value) for name, value in given.items() if name not in _NOT_OF_TASKS and value is not None)
-    released = {name: value for name, value in given.items() if (name, value) != ("flow_size", None)}
+    released = {
+        name: value for name, value in given.items() if name not in _OF_OUTCOME and (name, value) != ("flow_size", None)
+    }
     return RunIdentity.of(
         given["paths"] or [given["manifest"]],
         given["output_uri"] or given["out"],

@@ -260,8 +260,25 @@ def quantize(
     print_weights(weights)
 
 
+def rollback(
+    context: typer.Context,
+    name: _Name,
+    version: Annotated[
+        str | None,
+        typer.Argument(metavar="VERSION", help="An earlier version that 'models show' lists. Default: the latest."),
+    ] = None,
+    tenant: Tenant = "",
+    address: Address = DEFAULT_ADDRESS,
+) -> None:
+    """Point the name of custom weights at the weights that it had before."""
+    with cluster_of(context).connect() as client:
+        weights = client.restore_weights(name, version, tenant=tenant)
+    stdout().print(f"{escape(name)} is now {escape(weights.pinned_model)}", soft_wrap=True)
+    stderr().print(f"It was added {weights.create_time:%Y-%m-%d %H:%M} UTC. Another rollback undoes this one.")
+
+
 def remove(context: typer.Context, name: _Name, tenant: Tenant = "", address: Address = DEFAULT_ADDRESS) -> None:
-    """Remove custom weights. Unfinished jobs keep using them."""
+    """Remove custom weights with their earlier versions, or one such version. Unfinished jobs keep using them."""
     with cluster_of(context).connect() as client:
         client.remove_weights(name, tenant=tenant)
     stdout().print(f"Removed {escape(name)}")
@@ -321,6 +338,7 @@ def print_weights(weights: CustomWeights, *, with_labels: bool = False) -> None:
         ("ids", _names([str(each) if each >= 0 else "-" for each in weights.category_ids], len(weights.category_ids))),
         ("file", f"{format_bytes(weights.size_bytes)}, added {weights.create_time:%Y-%m-%d %H:%M} UTC"),
         ("source", weights.file),
+        *(("earlier", f"{model}, until {time:%Y-%m-%d %H:%M} UTC") for model, time in weights.earlier_versions.items()),
         *_quantization_rows(weights),
         *(("note", note) for note in weights.notes),
     ):

@@ -384,6 +384,7 @@ class Client:
     quantize_model = _blocking(AsyncClient.quantize_model)
     get_weights = _blocking(AsyncClient.get_weights)
     list_weights = _blocking(AsyncClient.list_weights)
+    restore_weights = _blocking(AsyncClient.restore_weights)
     remove_weights = _blocking(AsyncClient.remove_weights)
 
     list_workers = _blocking(AsyncClient.list_workers)

@@ -30,7 +30,7 @@ from zoofleet._client.items import (
 )
 from zoofleet._client.job_results import ResultReader
 from zoofleet._client.resumption import OtherItemsError, Resumption
-from zoofleet._client.retry import Backoff
+from zoofleet._client.retry import Backoff, note_obstacle, within_timeout
 from zoofleet._client.skip_done import Skipper, read_done, split_outputs
 from zoofleet._client.video_segments import SegmentItems, Videos, video_tasks
 from zoofleet._client.weights import WeightsCalls
@@ -56,12 +56,20 @@ from zoofleet._values.video import FrameResults, Tasks, VideoTask, tasks_of
 from zoofleet._wire import time_zones
 from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending, typed_errors
 from zoofleet._wire.deadlines import deadline_to_proto
-from zoofleet._wire.levels import EXTENDED, FLAWED_FOOTAGE, LEVEL, field_for, level_of, needs_level, unsupported
+from zoofleet._wire.levels import (
+    EXTENDED,
+    FLAWED_FOOTAGE,
+    LEVEL,
+    RUN_KEYS,
+    field_for,
+    level_of,
+    needs_level,
+    unsupported,
+)
 from zoofleet._wire.limits import BATCH_ITEMS, BATCHES_KEY
 from zoofleet._wire.parts import completed, cut, pack
 from zoofleet._wire.tracing import TraceMetadata, client_span
 from zoofleet.errors import (
-    DeadlineExceededError,
     FailedPreconditionError,
     InvalidArgumentError,
     JobNotFoundError,
@@ -107,6 +115,7 @@ class JobsCalls(WeightsCalls):
         output: Output | str | os.PathLike[str] | None = None,
         pool: str | None = None,
         skip_done: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] = (),
+        run_key: str = "",
     ) -> Job:
         """Queue a job. Once this returns, the whole job is stored in the cluster, and runs even if the client exits.
 
@@ -147,6 +156,8 @@ class JobsCalls(WeightsCalls):
                 has succeeded on it there, with the same weights and options; `Job.skipped` counts these. URIs are read
                 by the scheduler. Paths are read by this client, unless the job has a `Manifest` or prunes its output.
                 An output that cannot be read fails the call or the job.
+            run_key: text that identifies `items`. If `output` belongs to a job with the same key, tasks and manifest,
+                the call raises `RepeatedJobError` instead of `AlreadyExistsError`. Schedulers before 0.9 ignore it.
 
         Returns:
             The queued job.
@@ -165,7 +176,7 @@ class JobsCalls(WeightsCalls):
         tasks, skip_done = tasks_of(tasks), several("skip_done", skip_done, str, os.PathLike)
         output = Output(os.fspath(output)) if isinstance(output, str | os.PathLike) else output
         optional(Output, output=output)
-        optional(str, tenant=tenant, request_id=request_id, pool=pool)
+        optional(str, tenant=tenant, request_id=request_id, pool=pool, run_key=run_key)
         optional(int, priority=priority, max_item_retries=max_item_retries)
         optional(float, ttl=ttl, max_error_share=max_error_share)
         tasks = await self._added.tasks(tasks, tenant)
@@ -218,10 +229,13 @@ class JobsCalls(WeightsCalls):
                 if fleet_level >= CUTTING_LEVEL or level_of(job) >= CUTTING_LEVEL:
                     job.feature_level = CUTTING_LEVEL  # older workers would misread the segments
                     mark_sampling(job.tasks)
+        run_key = run_key if run_key and await self._accepts_run_keys() else ""
+        if run_key and isinstance(items, Manifest) and not isinstance(items, PendingManifest):  # its name is random
+            job.manifest_uri = items.uri
         extended = level_of(*job.tasks) >= EXTENDED
         is_strict = (job.pool or extended) and level_of(job) <= EXTENDED
         field = {"strict_job": job} if is_strict else field_for("job", job)
-        spec = jobs_pb2.JobSpec(request_id=request_id or str(uuid.uuid4()), **field)
+        spec = jobs_pb2.JobSpec(request_id=request_id or str(uuid.uuid4()), run_key=run_key, **field)
         done = await asyncio.to_thread(read_done, done_paths, await self._resolved(spec)) if done_paths else None
         skipper = Skipper(done, names_rows=job.output.format == jobs_pb2.Output.FORMAT_DELTA)
         if isinstance(items, PendingManifest):
@@ -267,6 +281,12 @@ class JobsCalls(WeightsCalls):
         if request_id and queued.state in _ENDED_EARLY:
             warn_incomplete(f"{why_incomplete(queued)}; to run it again, use another request_id")
         return queued
+
+    async def _accepts_run_keys(self) -> bool:
+        with suppress(UnimplementedError):
+            limits = await self._call(self._jobs.GetUploadLimits, jobs_pb2.GetUploadLimitsRequest())
+            return bool(limits.feature_level >= RUN_KEYS)
+        return False
 
     async def _resolved(self, spec: jobs_pb2.JobSpec) -> Sequence[vision_pb2.Task]:
         """Ask the scheduler to validate a job without creating it, and return the job's resolved tasks.
@@ -539,15 +559,11 @@ class JobsCalls(WeightsCalls):
 
     async def _wait_job(self, name: str, timeout: float | None = None) -> Job:
         optional(float, timeout=timeout)
-        try:
-            async with asyncio.timeout(timeout), aclosing(self.watch_job(name)) as states:
-                async for job in states:
-                    if job.finished:
-                        return job
-        except TimeoutError as error:
-            if isinstance(error, ZoofleetError):
-                raise
-            raise DeadlineExceededError(f"{name} has not finished within {timeout:g} s") from None
+        async with within_timeout(timeout, f"{name} has not finished"), aclosing(self.watch_job(name)) as states:
+            async for job in states:
+                if job.finished:
+                    return job
+                note_obstacle(job.wait_reason)
         raise UnavailableError(f"watching {name} stopped before the job finished")
 
     async def wait_output(self, name: str, *, timeout: float | None = None) -> Job:
@@ -567,19 +583,14 @@ class JobsCalls(WeightsCalls):
             UnavailableError: the server cannot be reached.
         """
         optional(float, timeout=timeout)
-        try:
-            async with asyncio.timeout(timeout):
-                job = await self._wait_job(name)
-                while job.output is not None and job.output.end_time is None:
-                    await asyncio.sleep(_OUTPUT_PAUSE)
-                    job = await self.get_job(name)
-                if reason := why_incomplete(job):
-                    warn_incomplete(reason)
-                return job
-        except TimeoutError as error:
-            if isinstance(error, ZoofleetError):
-                raise
-            raise DeadlineExceededError(f"the output of {name} is not complete within {timeout:g} s") from None
+        async with within_timeout(timeout, f"the output of {name} is not complete"):
+            job = await self._wait_job(name)
+            while job.output is not None and job.output.end_time is None:
+                await asyncio.sleep(_OUTPUT_PAUSE)
+                job = await self.get_job(name)
+            if reason := why_incomplete(job):
+                warn_incomplete(reason)
+            return job
 
     async def read_results(self, name: str, *, follow: bool = True) -> AsyncGenerator[Result]:
         """Yield the results of a job, each once, in the order in which they were committed.

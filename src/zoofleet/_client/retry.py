@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from typing import Final
 
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import (
     AbortedError,
+    DeadlineExceededError,
     ResourceExhaustedError,
     UnavailableError,
     WeightsUnavailableError,
@@ -35,6 +39,37 @@ _MAX_LONG_ATTEMPTS: Final = 5
 
 Without this limit, a server that hangs before each failure would be retried forever.
 """
+
+
+_obstacles: Final[ContextVar[list[ZoofleetError] | None]] = ContextVar("obstacles", default=None)
+"""Within `within_timeout`, a list of at most one error. It is mutable, so that child tasks can fill it."""
+
+
+@asynccontextmanager
+async def within_timeout(seconds: float | None, what: str) -> AsyncIterator[None]:
+    """Cancel the block after `seconds`, and raise a DeadlineExceededError that names the block's last obstacle.
+
+    `what` begins its message, as in "no result". `seconds` is None for no timeout.
+    """
+    obstacles = _obstacles.get()
+    token = _obstacles.set(obstacles := [] if obstacles is None else obstacles)
+    try:
+        async with asyncio.timeout(seconds):
+            yield
+    except TimeoutError as error:
+        if isinstance(error, ZoofleetError):
+            raise
+        last = obstacles[0] if obstacles else None
+        cause = "" if last is None else f"; the last error was: {last}"
+        raise DeadlineExceededError(f"{what} within {seconds:g} s{cause}") from last
+    finally:
+        _obstacles.reset(token)
+
+
+def note_obstacle(error: ZoofleetError | None) -> None:
+    """Tell an enclosing `within_timeout` why the call is not making progress. None if it is again."""
+    if (obstacles := _obstacles.get()) is not None:
+        obstacles[:] = [] if error is None else [error]
 
 
 class Backoff:
@@ -83,5 +118,6 @@ class Backoff:
             self._deadline = time.monotonic() + self._timeout
         if time.monotonic() + pause >= self._deadline:
             raise error
+        note_obstacle(error)
         await asyncio.sleep(pause)
         self._attempt_start = time.monotonic()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Sequence
 from contextlib import aclosing
@@ -10,6 +9,7 @@ from typing import Any, TypeVar
 
 from zoofleet._catalog import all_builders
 from zoofleet._client.items import Item, ItemSource, MediaSource, Uri, read_item, url_as_uri
+from zoofleet._client.retry import within_timeout
 from zoofleet._client.single_calls import SingleCalls
 from zoofleet._client.video_analysis import AsyncVideoAnalysis, VideoSource
 from zoofleet._client.vision_stream import VisionStream
@@ -35,7 +35,7 @@ from zoofleet._values.tasks import (
 from zoofleet._values.video import Tasks, VideoTask, tasks_of
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.tracing import client_span
-from zoofleet.errors import DataLossError, DeadlineExceededError, InvalidArgumentError, ZoofleetError
+from zoofleet.errors import DataLossError, InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 
 _O = TypeVar("_O", bound=Outcome)
@@ -333,13 +333,8 @@ class VisionCalls(WeightsCalls):
 
     async def _one(self, task: Task, source: ItemSource, outcome: type[_O], timeout: float | None) -> _O:
         optional(float, timeout=timeout)
-        try:
-            async with asyncio.timeout(timeout):
-                result = await self._call_once(task, source)
-        except TimeoutError as error:
-            if isinstance(error, ZoofleetError):
-                raise
-            raise DeadlineExceededError(f"no result from {self.address} within {timeout:g} s") from None
+        async with within_timeout(timeout, f"no result from {self.address}"):
+            result = await self._call_once(task, source)
         if isinstance(result.outcome, ZoofleetError):
             raise result.outcome
         if not isinstance(result.outcome, outcome):

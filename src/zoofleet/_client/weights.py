@@ -46,6 +46,7 @@ from zoofleet.errors import (
     InvalidWeightsError,
     UnavailableError,
     UnimplementedError,
+    UnknownWeightsError,
     ZoofleetError,
 )
 from zoofleet.v1 import models_pb2, models_pb2_grpc
@@ -368,11 +369,34 @@ class WeightsCalls(Connection):
                 for weights in page.weights:
                     yield CustomWeights.from_proto(weights)
 
-    async def remove_weights(self, model: str, *, tenant: str = "") -> None:
-        """Remove the name of custom weights. The weights are deleted once no unfinished job or dead letter uses them.
+    async def restore_weights(self, model: str, version: str | None = None, *, tenant: str = "") -> CustomWeights:
+        """Roll a name back to an earlier version, and return it. The current weights become an earlier version.
 
         Args:
             model: the weights' name, such as `resnet18@parts`.
+            version: a key of its `CustomWeights.earlier_versions`. None for the most recently replaced weights.
+            tenant: the owner. Empty for the caller's own tenant, or `default`.
+
+        Raises:
+            UnknownWeightsError: the tenant has no such name, or the name no such version.
+            UnimplementedError: the scheduler is older than 0.9.
+            UnavailableError: the server cannot be reached.
+        """
+        version = version or next(iter((await self.get_weights(model, tenant=tenant)).earlier_versions), None)
+        if version is None:
+            raise UnknownWeightsError(f"{model} has no earlier version to roll back to")
+        request = models_pb2.RestoreWeightsRequest(model=model, pinned_model=version, tenant=tenant)
+        weights = await self._call(self._weights.RestoreWeights, request)
+        self._end_idle_streams()
+        return CustomWeights.from_proto(weights)
+
+    async def remove_weights(self, model: str, *, tenant: str = "") -> None:
+        """Remove the name of custom weights, with its earlier versions.
+
+        The weights are deleted once no unfinished job or dead letter uses them.
+
+        Args:
+            model: the weights' name, such as `resnet18@parts`; or an earlier version, to remove only that.
             tenant: the owner. Empty for the caller's own tenant, or `default`.
 
         Raises:

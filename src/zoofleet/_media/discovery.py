@@ -22,7 +22,7 @@ from zoofleet._media.own_outputs import RESULT_FOLDERS as RESULT_FOLDERS
 from zoofleet._media.own_outputs import OwnOutputs
 from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES
 from zoofleet._portable import slashed
-from zoofleet.errors import InvalidMediaError, MediaNotFoundError
+from zoofleet.errors import EmptyInputError, InvalidMediaError, MediaNotFoundError
 
 HEAD_BYTES: Final = 16
 """The number of bytes to read from the start of a file to identify its format."""
@@ -268,7 +268,13 @@ class Inputs:
 
     def nothing_found(self, paths: Iterable[str], wanted: str) -> InvalidMediaError:
         """Return the error for `paths` in which no input was found. `wanted` is a plural noun such as `images`."""
-        return InvalidMediaError("; ".join([f"no {wanted} found in {', '.join(map(repr, paths))}", *self.skipped()]))
+        error = EmptyInputError if are_no_inputs(self.left.values()) else InvalidMediaError
+        return error("; ".join([f"no {wanted} found in {', '.join(map(repr, paths))}", *self.skipped()]))
+
+
+def are_no_inputs(skipped: Iterable[str]) -> bool:
+    """Return whether files that were skipped for these reasons, which are `FileKind`s, cannot be meant as inputs."""
+    return {*skipped} <= {FileKind.SIDECAR, FileKind.HIDDEN, FileKind.OUTPUT}
 
 
 def discover(paths: Collection[str], *, named_as: FileKind | None = None, outputs: Iterable[Path] = ()) -> Inputs:
@@ -329,7 +335,7 @@ class _Search:
     def add_matches(self, pattern: str) -> None:
         matches = sorted(map(slashed, glob.glob(pattern, recursive=True)))  # noqa: PTH207 - as the shell does it
         if not matches:
-            raise InvalidMediaError(f"{pattern!r} matches no files")
+            raise EmptyInputError(f"{pattern!r} matches no files")
         root = re.split(r"[^/]*[*?[]", pattern, maxsplit=1)[0]
         own = OwnOutputs(_real(root), pattern[len(root) :], _open_regular, os.listdir, self._outputs)
         real = lru_cache(64)(_real)

@@ -45,6 +45,7 @@ from zoofleet._terminal.console import (
     notice,
     progress,
     script_line,
+    stderr,
     stdout,
     warn_omitted,
 )
@@ -375,10 +376,24 @@ def await_output(client: Client, queued: QueuedJob, report: Report) -> None:
     print_output(job, is_summary=True)
     if job.output is not None and job.output.error is None:
         report.saved.append(Saved(_shown(job.output.uri), _results_phrase(job.row_count, done_count(job.skipped))))
+        if job.output.format is OutputFormat.PARQUET and job.output.part_count:
+            pattern = f"{path_of(job.output.uri)}/part-*.parquet"  # `manifest.json` would fail a read of the folder
+            stderr().print(f"In Spark, Polars or DuckDB, read {escape(pattern)}", soft_wrap=True)
     _summarize(client, job, report)
     if job.output is not None and job.output.error is None and job.of_videos:
         _note_tracking(client, job, report)
         report.saved[:0] = count_files.save_for_output(_shown(job.output.uri), report)
+
+
+def add_repeat(queued: QueuedJob, report: Report) -> None:
+    """Add the finished job that a run repeats to `report`, and print its summary line for scripts."""
+    job = queued.job
+    report.add_unsent(queued.unsent)
+    report.add_job(job, is_counted=False)
+    script_line(
+        f"{escape(job.name)} {job_state(job)}: {counted(job.row_count, 'result')}, "
+        f"{counted(job.row_error_count + len(queued.unsent), 'error')}"
+    )
 
 
 def _results_phrase(count: int, skipped_count: int) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -15,7 +15,7 @@ from zoofleet._runs.inputs import named_by_location
 from zoofleet._runs.sending import Upload, new_manifest_path, write_manifest
 from zoofleet._runs.strategy import Route, Strategy
 from zoofleet._runs.submission import JobOptions, Submission
-from zoofleet._terminal.console import Bar, progress, stderr, warn
+from zoofleet._terminal.console import Bar, notice, progress, stderr, warn
 from zoofleet._terminal.job_status import print_failures, queueing_notice
 from zoofleet._values.video_names import order_of
 from zoofleet._wire.limits import SEGMENT_ID_BYTES
@@ -25,9 +25,11 @@ from zoofleet.errors import (
     FailedPreconditionError,
     NotFoundError,
     PermissionDeniedError,
+    RepeatedJobError,
     ResourceExhaustedError,
     ZoofleetError,
 )
+from zoofleet.v1 import jobs_pb2
 
 _MAX_WARNINGS: Final = 10
 
@@ -42,6 +44,8 @@ class QueuedJob:
         unreadable: the id and the error of each unreadable file that is in the job, with that error as its result.
         videos: the job's videos, if they are on this machine.
         manifest: the manifest that was written for the job, if any.
+        is_repeat: whether the job is an earlier one, which has already written the run's output. The cluster may no
+            longer know it.
     """
 
     job: Job
@@ -49,6 +53,7 @@ class QueuedJob:
     unreadable: Sequence[tuple[str, str]] = ()
     videos: Videos | None = None
     manifest: Path | None = None
+    is_repeat: bool = False
 
 
 class NotSharedError(FailedPreconditionError):
@@ -66,18 +71,41 @@ def queue_jobs(
     Raises:
         NotSharedError: the strategy has the cluster read local files in place, but the cluster cannot read them.
     """
-    if submission.manifest is not None:
-        return [followed or _queue_manifest(client, submission, submission.manifest)]
-    jobs = [_queue_items(client, submission, strategy)] if strategy.items else []
+    once = partial(_unless_repeated, client, submission)
+    if (manifest := submission.manifest) is not None:
+        return [followed or once(lambda: _queue_manifest(client, submission, manifest))]
+    jobs = [once(lambda: _queue_items(client, submission, strategy))] if strategy.items else []
     try:
         if strategy.videos:
-            jobs.append(followed or _queue_videos(client, submission, strategy))
+            jobs.append(followed or once(lambda: _queue_videos(client, submission, strategy)))
     except BaseException:
         for each in jobs:
             with suppress(ZoofleetError):
                 client.cancel_job(each.job.name)
         raise
     return [replace(jobs[0], unsent=[*submission.files.failures, *jobs[0].unsent]), *jobs[1:]]
+
+
+def _unless_repeated(client: Client, submission: Submission, queue: Callable[[], QueuedJob]) -> QueuedJob:
+    """Call `queue`. If an earlier run of the same command has taken the output folder, return that run's job."""
+    try:
+        return queue()
+    except RepeatedJobError as error:
+        if error.result_count is None:
+            notice(f"Nothing was queued: {error}.")
+            return QueuedJob(client.get_job(error.resource))
+        notice(f"Nothing ran: {error}. To run again, choose an empty folder.")
+        finished = jobs_pb2.Job(
+            name=error.resource,
+            tasks=[task.to_proto() for task in submission.tasks],
+            tenant=submission.options["tenant"],
+            state=jobs_pb2.Job.STATE_SUCCEEDED,
+            result_count=error.result_count,
+            committed_count=error.result_count,
+            error_count=error.error_count,
+            max_error_share=submission.options["max_error_share"],
+        )
+        return QueuedJob(Job.from_proto(finished), is_repeat=True)
 
 
 def _queue_manifest(client: Client, submission: Submission, manifest: Manifest) -> QueuedJob:

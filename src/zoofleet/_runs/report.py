@@ -9,10 +9,12 @@ from pathlib import Path
 from zoofleet import Detections, FrameResults, Job
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.updates.done_items import done_count
-from zoofleet._terminal.console import counted, escape, is_read_by_script, print_error, stdout, warn
+from zoofleet._portable import path_of
+from zoofleet._terminal.console import counted, escape, is_read_by_script, notice, print_error, stdout, warn
 from zoofleet._terminal.job_status import print_failures
 from zoofleet._values.findings import Findings
 from zoofleet._values.verdict import why_incomplete
+from zoofleet.errors import EmptyFolderError, EmptyInputError
 from zoofleet.v1 import vision_pb2
 
 
@@ -40,6 +42,9 @@ class Report:
         track_zone: the time zone of the times in `objects.csv`. Empty if the run does not track.
         is_joined: whether tracks continue from one video to the next.
         warnings: the warnings about its jobs and footage that have been printed.
+        is_repeat: whether nothing ran, because the output already had the results of the same run.
+        is_resumed: whether the run has completed the output of an interrupted one.
+        list_folder: the URI of the folder that has the run's list of inputs. Empty if there is no such list.
     """
 
     jobs: list[Job] = field(default_factory=list)
@@ -53,6 +58,9 @@ class Report:
     track_zone: str = ""
     is_joined: bool = False
     warnings: set[str] = field(default_factory=set)
+    is_repeat: bool = False
+    is_resumed: bool = False
+    list_folder: str = ""
     _needed_rates: dict[tuple[str, str], float] = field(default_factory=dict)
     """The latest `needed_frames_per_second` of each video and model."""
     _failures: dict[tuple[str, str], None] = field(default_factory=dict)
@@ -61,6 +69,28 @@ class Report:
     def exit_code(self) -> int:
         """The command's exit code: 1 if any result is an error or is missing, or else 0."""
         return 1 if self.error_count or self.incomplete else 0
+
+    @property
+    def is_within_tolerance(self) -> bool:
+        """Whether no result is missing, and any errors are allowed by the jobs' `max_error_share`.
+
+        The scheduler fails a job that exceeds its share, which makes the run incomplete.
+        """
+        tolerant = [job for job in self.jobs if job.max_error_share is not None]
+        allowed = sum(job.row_error_count if job.finished else self.error_count for job in tolerant)
+        return not self.incomplete and self.error_count <= allowed
+
+    @property
+    def has_no_input(self) -> bool:
+        """Whether the jobs have failed only because their manifest was empty."""
+        return bool(self.jobs) and all(isinstance(job.error, EmptyInputError | EmptyFolderError) for job in self.jobs)
+
+    @property
+    def problem(self) -> str:
+        """Why results are missing, or else how many have failed. Empty if all have succeeded."""
+        if self.incomplete:
+            return f"the results are incomplete: {'; '.join(self.incomplete)}"
+        return f"{self.error_count} of {counted(self.result_count, 'result')} failed" if self.error_count else ""
 
     @property
     def skipped_count(self) -> int:
@@ -134,18 +164,30 @@ class Report:
     def print_failures(self) -> None:
         """Print the errors that were noted since the previous call, and forget them."""
         print_failures(list(self._failures))
+        missing = ((name, error) for name, error in self._failures if error.endswith("no such file"))
+        if self.list_folder and any(
+            self.list_folder in error and name[:1] != "/" and "://" not in name for name, error in missing
+        ):
+            notice(
+                f"A relative path in a list starts at the list's folder, {path_of(self.list_folder)}. Move the list, "
+                "or write absolute paths or URIs."
+            )
         self._failures.clear()
 
-    def print_outcome(self) -> None:
+    def print_outcome(self, *, tolerates_errors: bool = False) -> None:
         """Print the closing summary: the saved files, and any failed or missing results.
 
-        Nothing is printed if a script, not a person, reads the command's output.
+        Nothing is printed if a script, not a person, reads the command's output. With `tolerates_errors`, errors
+        within the jobs' `max_error_share` give only a warning.
         """
         if is_read_by_script():
             return
         for each in self.saved:
             stdout().print(f"Saved {escape(each.content)} to [bold]{escape(str(each.location))}[/]", soft_wrap=True)
-        if self.incomplete:
-            print_error(f"the results are incomplete: {'; '.join(self.incomplete)}")
-        elif self.error_count:
-            print_error(f"{self.error_count} of {counted(self.result_count, 'result')} failed")
+        if tolerates_errors and self.has_no_input:
+            notice("Nothing to do.")
+        elif self.problem and tolerates_errors and self.is_within_tolerance:
+            skipped = f" with {counted(self.skipped_count, 'skipped item')}" if self.skipped_count else ""
+            warn(f"{self.problem}, which{skipped} is within --max-error-share")
+        elif self.problem:
+            print_error(self.problem)

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from zoofleet import Client
+from zoofleet import Client, Job
 from zoofleet._media.discovery import FileKind
 from zoofleet._outputs.updates.unfinished import Unfinished
 from zoofleet._portable import shell_word
 from zoofleet._runs import kept_jobs, markers
 from zoofleet._runs.cluster import Cluster
-from zoofleet._runs.collecting import await_output, collect, finish_folder
+from zoofleet._runs.collecting import add_repeat, await_output, collect, finish_folder
 from zoofleet._runs.column_names import clash_warning
 from zoofleet._runs.disk_estimate import disk_warning
 from zoofleet._runs.interrupts import cancelled_on_interrupt, interruptible
@@ -51,7 +51,7 @@ def run(cluster: Cluster, request: Request) -> Report:
     if warning := clash_warning(cluster, request):
         (partial(warnings.warn, stacklevel=3) if request.is_from_python else warn)(warning)
     with cluster.connect() as client, cluster.reporting_devices(submission.tasks):
-        runner = _Runner(cluster, client, submission, model_names)
+        runner = _Runner(cluster, client, submission, model_names, request.on_queued)
         if submission.detach:
             report = runner.detach()
         else:
@@ -60,7 +60,7 @@ def run(cluster: Cluster, request: Request) -> Report:
     for line in submission.files.skipped:
         (stderr() if submission.detach else stdout()).print(escape(line), soft_wrap=True)
     if not submission.detach:
-        report.print_outcome()
+        report.print_outcome(tolerates_errors=request.tolerates_errors)
         runner.suggest_retry(report)
     return report
 
@@ -73,9 +73,18 @@ class _Runner:
     """Queues the jobs of one submission, and collects their results."""
 
     def __init__(
-        self, cluster: Cluster, client: Client, submission: Submission, model_names: Mapping[str, str]
+        self,
+        cluster: Cluster,
+        client: Client,
+        submission: Submission,
+        model_names: Mapping[str, str],
+        on_queued: Callable[[list[Job]], None] | None,
     ) -> None:
-        self._new_report = partial(Report, model_names=model_names, is_joined=submission.is_one_recording)
+        self._on_queued = on_queued
+        self._has_waited = False
+        self._new_report = partial(
+            Report, model_names=model_names, is_joined=submission.is_one_recording, list_folder=submission.list_folder
+        )
         self._cluster = cluster
         self._client = client
         self._submission = submission
@@ -84,10 +93,14 @@ class _Runner:
 
     def detach(self) -> Report:
         """Queue the jobs, and print their names."""
-        report = Report()
-        for queued in self._queue(Resumed()):
+        report, jobs = Report(), self._queue(Resumed())
+        for queued in jobs:
             name = queued.job.name
             stdout().print(name)
+            if queued.is_repeat:
+                add_repeat(queued, report)
+                continue
+            report.jobs.append(queued.job)
             stderr().print(f"Queued. Collect it with [bold]zoofleet jobs results {name} --follow --out DIR[/].")
             if queued.manifest is not None:
                 notice(_IN_PLACE)
@@ -95,6 +108,7 @@ class _Runner:
             for item, error in queued.unreadable:
                 report.add(item, error)
             report.add_unsent(queued.unsent)
+        report.is_repeat = all(each.is_repeat for each in jobs)
         report.print_failures()
         return report
 
@@ -106,6 +120,7 @@ class _Runner:
             self._await_outputs(list(map(QueuedJob, kept)))
             notice("Checking for new and changed files.")
         report = self._await_outputs(self._queue(Resumed()))
+        report.is_resumed = bool(kept) or self._has_waited
         if not report.incomplete:
             self._destination.check_table()
         if stalled and all(
@@ -134,6 +149,7 @@ class _Runner:
         except _CannotResumeError as error:
             notice(f"Starting again: {error}.")
             report = self._write_folder(marker, Resumed())
+        report.is_resumed = earlier is not None
         finish_folder(client, self._destination, report, earlier, submission, merges=submission.merges)
         if not report.kept_earlier:
             items = submission.files.items if submission.merges else ()
@@ -152,7 +168,11 @@ class _Runner:
         report = self._new_report()
         with self._following(jobs):
             for queued in jobs:
-                await_output(self._client, queued, report)
+                if queued.is_repeat:
+                    add_repeat(queued, report)
+                else:
+                    await_output(self._client, queued, report)
+        report.is_repeat = all(each.is_repeat for each in jobs)
         return report
 
     def _write_folder(self, marker: Unfinished, resumed: Resumed) -> Report:
@@ -181,17 +201,22 @@ class _Runner:
         queue = partial(queue_jobs, self._client, resumed.skipping(self._submission), self._strategy, resumed.followed)
         try:
             waits = self._strategy.resume is Resume.TABLE and not self._submission.detach
-            return queue_when_table_free(self._client, queue) if waits else queue()
+            jobs, self._has_waited = queue_when_table_free(self._client, queue) if waits else (queue(), False)
         except NotSharedError:
             self._strategy = self._announced_strategy(replace(self._strategy.cluster, reads_local_files=False))
         except KeyboardInterrupt:
             stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
             raise
+        else:
+            if self._on_queued is not None:
+                self._on_queued([each.job for each in jobs])
+            return jobs
         return self._queue(resumed)
 
     @contextmanager
     def _following(self, jobs: Sequence[QueuedJob]) -> Iterator[None]:
         """Handle Ctrl-C while the block waits for jobs, and delete their temporary manifests once it has completed."""
+        jobs = [each for each in jobs if not each.is_repeat]
         if any(each.manifest is not None for each in jobs):
             detail(_IN_PLACE)
         if self._cluster.is_temporary:
@@ -211,7 +236,7 @@ class _Runner:
 
     def suggest_retry(self, report: Report) -> None:
         """Print how to repeat the run so that only the failed or missing items are processed, if that is possible."""
-        if self._strategy.resume is not Resume.SKIP or report.kept_earlier:
+        if self._strategy.resume is not Resume.SKIP or report.kept_earlier or report.has_no_input:
             return
         if report.incomplete:
             notice(

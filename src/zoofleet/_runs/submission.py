@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Final, TypedDict
 
-from zoofleet import Manifest, Output, Task, VideoTask
+from zoofleet import Job, Manifest, Output, Task, VideoTask
 from zoofleet._client.skip_done import AnnotatedOutput, local_outputs
 from zoofleet._formats import Format
+from zoofleet._inputs.formats import is_listing
 from zoofleet._outputs.input_rows import Match
 from zoofleet._outputs.updates.earlier_outputs import folder_of_file
 from zoofleet._outputs.updates.merged_results import is_among
@@ -21,14 +22,14 @@ from zoofleet._runs.datasets.exports import dataset_inputs
 from zoofleet._runs.destination import Destination
 from zoofleet._runs.folders.copies import can_write
 from zoofleet._runs.folders.writer import ResultWriter
-from zoofleet._runs.identity import RunIdentity
+from zoofleet._runs.identity import RunIdentity, digest
 from zoofleet._runs.inputs import Selection, are_clips, are_drawable, choose
 from zoofleet._runs.output_models import named_for_output
 from zoofleet._runs.sending import is_larger
 from zoofleet._runs.single_files import check_is_replaceable, restore_folder
 from zoofleet._runs.tables import with_prune_scope
 from zoofleet._wire.locations import is_uri
-from zoofleet._wire.sources import folder_uri
+from zoofleet._wire.sources import LocalSources, folder_uri
 from zoofleet.errors import NotFoundError
 
 _UPLOAD_BYTES: Final = 4 << 20
@@ -59,6 +60,8 @@ class Request:
         match: finds the rows of an input list or DataFrame for results. None to sort the results by name.
         table_columns: the other columns of an input DataFrame.
         is_from_python: whether the caller can get the results as a DataFrame.
+        tolerates_errors: whether errors within `max_error_share` count as success.
+        on_queued: is called with the jobs once they are queued.
     """
 
     identity: RunIdentity
@@ -79,6 +82,8 @@ class Request:
     match: Match | None = None
     table_columns: Sequence[str] = ()
     is_from_python: bool = False
+    tolerates_errors: bool = False
+    on_queued: Callable[[list[Job]], None] | None = None
 
     @property
     def annotates_images(self) -> bool:
@@ -105,6 +110,7 @@ class JobOptions(TypedDict):
     max_error_share: float | None
     max_item_retries: int | None
     skip_done: tuple[str | os.PathLike[str], ...]
+    run_key: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,6 +164,13 @@ class Submission:
         """
         folders = filter(os.path.isdir, self.identity.inputs if self.merges else ())
         return tuple(folder_uri(os.path.realpath(each)) for each in folders)
+
+    @property
+    def list_folder(self) -> str:
+        """The URI of the folder at which the manifest's relative paths start. Empty if the manifest is no file."""
+        if self.manifest is None or is_listing(self.manifest.uri):
+            return ""
+        return f"{self.manifest.uri.rpartition('/')[0]}/"
 
     @property
     def has_time_range(self) -> bool:
@@ -229,6 +242,7 @@ def prepare(cluster: Cluster, request: Request) -> Submission:
             max_error_share=request.max_error_share,
             max_item_retries=request.retries,
             skip_done=tuple(done),
+            run_key="" if output is None or destination.is_table else _run_key(request.identity, found),
         ),
         destination=destination,
         merges=merges,
@@ -238,6 +252,13 @@ def prepare(cluster: Cluster, request: Request) -> Submission:
         detach=request.detach,
         match=request.match,
     )
+
+
+def _run_key(identity: RunIdentity, files: Selection) -> str:
+    """Return a key that stays the same while a run's inputs do. The scheduler adds the tasks and any manifest."""
+    paths = (path for each in (*files.items.values(), files.videos) for path in each)
+    sources = LocalSources()
+    return digest(identity.inputs, [path if is_uri(path) else sources.identity(path) for path in paths])
 
 
 def _wants_all_annotated(request: Request) -> bool:

@@ -55,11 +55,15 @@ def with_prune_scope(output: Output, paths: Sequence[str], found: Selection) -> 
     return replace(output, prune_scope=scopes)
 
 
-def queue_when_table_free(client: Client, queue: Callable[[], _T]) -> _T:
-    """Call `queue` and return its result. If another job is still writing to the table, wait for it and try again."""
+def queue_when_table_free(client: Client, queue: Callable[[], _T]) -> tuple[_T, bool]:
+    """Call `queue`. If another job is still writing to the table, wait for it and try again.
+
+    Returns the result of `queue`, and whether there was such a job.
+    """
+    owner = ""
     while True:
         try:
-            return queue()
+            return queue(), bool(owner)
         except AlreadyExistsError as error:
             # A scheduler of release 0.4 names the other job only in the error message. That message can no longer
             # change, so parsing it is safe.

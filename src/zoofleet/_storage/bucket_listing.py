@@ -12,7 +12,7 @@ from xml.etree import ElementTree as ET
 from fsspec.asyn import sync
 
 from zoofleet._storage.calls import progress
-from zoofleet._storage.uris import Listed, filters
+from zoofleet._storage.uris import Listed, NoObjectsError, filters
 
 __all__ = ["list_objects", "parse_s3_pages"]
 
@@ -37,7 +37,7 @@ def list_objects(files: Any, folder: str, pattern: str, after: str, *, hidden: b
         hidden: whether to list names that begin with a dot.
 
     Raises:
-        FileNotFoundError: no object is under the folder. Not raised if `after` is given or `pattern` starts with
+        NoObjectsError: no object is under the folder. Not raised if `after` is given or `pattern` starts with
             literal text, because only part of the folder is then listed.
         InvalidArgumentError: the pattern is malformed.
     """
@@ -70,7 +70,7 @@ def list_objects(files: Any, folder: str, pattern: str, after: str, *, hidden: b
         else:
             break
     if not exists:
-        raise FileNotFoundError(folder)  # buckets have no empty folders
+        raise NoObjectsError(folder)  # buckets have no empty folders
 
 
 def parse_s3_pages(files: Any) -> None:

@@ -25,7 +25,7 @@ from zoofleet._storage.schemes import BUCKETS, LIVE_PORTS, TENANT, URI_PREFIX_RU
 from zoofleet._storage.steps import ProxyError, Steps
 from zoofleet._storage.throttle import Throttle
 from zoofleet._storage.uri_headers import UriHeaders
-from zoofleet._storage.uris import redacted, shown, split
+from zoofleet._storage.uris import NO_OBJECTS, NoObjectsError, check_is_single, redacted, shown, split
 from zoofleet._storage.web_files import WebFiles
 from zoofleet.errors import (
     CredentialsError,
@@ -371,6 +371,8 @@ class Storage:
             self._folders(uri).delete(uri)
 
     def _store(self, uri: str) -> LocalFiles | WebFiles | ObjectFiles:
+        if uri.count("//") > 1 and not uri.startswith("file:"):
+            check_is_single(uri)
         # Avoid parsing common URIs, which takes longer than reading a cached file. Each store validates the rest.
         is_usual = uri.startswith(("file:///", "s3://", "https://", "http://")) and uri.isprintable()
         scheme = uri.partition(":")[0] if is_usual else split(uri).scheme
@@ -461,6 +463,8 @@ def _errors(uri: str) -> Iterator[None]:
 def _translated(uri: str, error: Exception) -> ZoofleetError:
     if isinstance(error, ZoofleetError):
         return error
+    if isinstance(error, NoObjectsError):
+        return NotFoundError(f"{shown(uri)}{NO_OBJECTS}")
     if isinstance(error, FileNotFoundError | NotADirectoryError):
         return NotFoundError(f"{shown(uri)}: no such file")
     number = error.errno if isinstance(error, OSError) else None

@@ -10,6 +10,7 @@ from urllib.parse import SplitResult, urlsplit
 from zoofleet._wire.logins import NO_CONTAINER, UNESCAPED_LOGIN, without_login
 from zoofleet.errors import (
     InvalidArgumentError,
+    InvalidUriError,
     ItemTooLargeError,
     NotFoundError,
     PermissionDeniedError,
@@ -51,6 +52,17 @@ _AFTER_HOST: Final = re.compile(
 """Matches query strings, which may contain signatures, and the passwords that some cameras take in the path."""
 
 
+_NEXT_URI: Final = re.compile(r"[\s,;|]{1,8}(?=(?:(?:https?|s3|gs|az|abfss?|file):)?//\w|file:///)")
+_ENDS_WITH_IMAGE: Final = re.compile(r"\.(jpe?g|png|webp|gif|avif|bmp|tiff?)(\?[^/]*)?$", re.IGNORECASE)
+
+NO_OBJECTS: Final = ": the folder has no objects"
+"""The end of the message of the NotFoundError that `Storage` raises for a `NoObjectsError`."""
+
+
+class NoObjectsError(FileNotFoundError):
+    """A bucket exists, but has no object under a folder."""
+
+
 class Listed(str):
     """A key or URI from a bucket's listing.
 
@@ -81,6 +93,19 @@ def host_of(uri: str) -> str:
     """Return `scheme://host:port` of a URI as it is written, without a login. A bucket counts as a host."""
     scheme, _, rest = uri.partition("://")
     return f"{scheme}://{_AUTHORITY_END.split(rest, 1)[0].rpartition('@')[2]}"
+
+
+def check_is_single(uri: str) -> None:
+    """Raise InvalidUriError if a URI is really several, as in a shop's column of images.
+
+    One URI may also contain another, as that of an image proxy does.
+    """
+    for found in _NEXT_URI.finditer(uri):
+        first, rest = uri[: found.start()], uri[found.end() :]
+        if found[0] not in (",", ";") or _ENDS_WITH_IMAGE.search(first) or host_of(first) == host_of(rest):
+            raise InvalidUriError(
+                f"{shown(first)} is followed by another URI; accepted: one per row. Give each its own row"
+            )
 
 
 def denied(uri: str) -> PermissionDeniedError:
@@ -122,6 +147,7 @@ def split(uri: str) -> SplitResult:
         InvalidArgumentError: it is malformed, or has control characters, which some parsers drop and others keep.
     """
     if _CONTROL.search(uri):
+        check_is_single(uri)
         raise InvalidArgumentError(f"{shown(uri)} contains control characters")
     try:
         parts = urlsplit(uri)

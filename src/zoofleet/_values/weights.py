@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import unicodedata
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -73,6 +73,8 @@ class CustomWeights:
         file: the path or URI of the file that `add_model` chose. Other calls leave it empty.
         verified: whether the model reproduced its library's answers when it was added. Always False for weights that
             were added before Zoofleet 0.9.
+        earlier_versions: when the name's earlier weights were replaced, UTC, by their `pinned_model`. The most recent
+            are first. Only `get_weights` and `restore_weights` set it.
     """
 
     model: str
@@ -95,6 +97,7 @@ class CustomWeights:
     item_milliseconds: float = 0.0
     file: str = ""
     verified: bool = False
+    earlier_versions: Mapping[str, datetime] = field(default_factory=dict, compare=False)
 
     @classmethod
     def from_proto(cls, proto: models_pb2.CustomWeights) -> CustomWeights:
@@ -121,6 +124,7 @@ class CustomWeights:
             memory_bytes=proto.memory_bytes,
             item_milliseconds=proto.item_milliseconds,
             verified=proto.verified,
+            earlier_versions={each.pinned_model: each.replace_time.ToDatetime(UTC) for each in proto.earlier_versions},
         )
 
     @property
@@ -170,8 +174,8 @@ def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]
     like = ModelName.parse(f"{builder}@{RANDOM if is_backbone else spec.like}") if spec.like else None
     if like is not None and like.is_custom:
         raise like.unknown()
-    for field in ("categories", "keypoint_names"):
-        check_names(field, getattr(spec, field))
+    for each in ("categories", "keypoint_names"):
+        check_names(each, getattr(spec, each))
     if len(set(spec.category_ids)) != len(spec.category_ids) or len(spec.category_ids) not in (0, len(spec.categories)):
         raise InvalidArgumentError("category_ids must be empty, or hold a distinct id per category", "category_ids")
     preprocessing = _preprocessing(spec.preprocessing)

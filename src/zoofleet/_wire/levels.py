@@ -68,6 +68,9 @@ REJOINED_OBJECTS: Final = 9
 """The first feature level at which a job's object tracking gives a briefly hidden object its earlier track, follows
 faster objects, and checks the sampling rate."""
 
+RUN_KEYS: Final = 9
+"""The first feature level whose schedulers accept `JobSpec.run_key`."""
+
 LEVEL: Final[int] = _RELEASED["newest"] + 1
 """The feature level of this version of Zoofleet."""
 

@@ -58,7 +58,10 @@ def to_status(error: ZoofleetError) -> status_pb2.Status:
     has a `field`, or a `ResourceInfo` if it has a `resource`.
     """
     status = status_pb2.Status(code=error.code, message=str(error))
-    status.details.add().Pack(error_details_pb2.ErrorInfo(reason=type(error).__name__, domain=DOMAIN))
+    counts = {}
+    if isinstance(error, errors.RepeatedJobError) and error.result_count is not None:
+        counts = {"result_count": str(error.result_count), "error_count": str(error.error_count)}
+    status.details.add().Pack(error_details_pb2.ErrorInfo(reason=type(error).__name__, domain=DOMAIN, metadata=counts))
     pause = error.retry_after if isinstance(error, ResourceExhaustedError | ThrottledError) else None
     if type(error) is UnavailableError:  # not subclasses, such as missing weights, which waiting does not fix
         pause = _PAUSE
@@ -85,6 +88,7 @@ def from_status(status: status_pb2.Status) -> ZoofleetError:
     cls = _BY_CODE.get(status.code, ZoofleetError)
     retry_after: float | None = None
     field = resource = ""
+    counts: dict[str, int] = {}
     for detail in status.details:
         info = error_details_pb2.ErrorInfo()
         retry = error_details_pb2.RetryInfo()
@@ -94,6 +98,7 @@ def from_status(status: status_pb2.Status) -> ZoofleetError:
             if detail.Unpack(info) and info.domain == DOMAIN:
                 named = _BY_NAME.get(info.reason)
                 cls = named if named is not None and named.code == status.code else cls
+                counts = {name: int(value) for name, value in info.metadata.items() if value.isdecimal()}
             elif detail.Unpack(retry):
                 retry_after = retry.retry_delay.ToNanoseconds() / 1e9
             elif detail.Unpack(request):
@@ -102,6 +107,8 @@ def from_status(status: status_pb2.Status) -> ZoofleetError:
                 resource = missing.resource_name
     if issubclass(cls, ResourceExhaustedError):
         return cls(status.message, retry_after)
+    if issubclass(cls, errors.RepeatedJobError):
+        return cls(status.message, resource, counts.get("result_count"), counts.get("error_count", 0))
     if issubclass(cls, NotFoundError | errors.AlreadyExistsError):
         return cls(status.message, resource)
     if issubclass(cls, ThrottledError) and retry_after is not None:

@@ -580,6 +580,7 @@ class JobSpec(message.Message):
     STRICT_JOB_FIELD_NUMBER: builtins.int
     LEVELED_JOB_FIELD_NUMBER: builtins.int
     ITEM_COUNT_FIELD_NUMBER: builtins.int
+    RUN_KEY_FIELD_NUMBER: builtins.int
     request_id: builtins.str
     """A client-chosen UUID that makes the call idempotent (AIP-155): repeating it returns the job that the first call
     created.
@@ -587,6 +588,13 @@ class JobSpec(message.Message):
     item_count: builtins.int
     """The number of items that the client sends, including those before `resume_after`. An upload that ends with any other
     number, as after a cancellation or a lost connection, never becomes a job. Not for `manifest_uri`.
+    """
+    run_key: builtins.str
+    """Lets a repeated request recognize its own output folder, even in another cluster: up to 256 characters that
+    identify the uploaded items. For a manifest, also set `Job.manifest_uri`; the scheduler then compares its version,
+    or the first 10,000 files of a folder. If a job with the same key, tasks and input has written the folder or is
+    writing it, the call fails with ALREADY_EXISTS and the reason `RepeatedJobError`. Its `ResourceInfo` names that job.
+    If the job has succeeded, `ErrorInfo.metadata` has its `result_count` and `error_count`. Ignored for Delta tables.
     """
     @builtins.property
     def job(self) -> Job:
@@ -615,10 +623,11 @@ class JobSpec(message.Message):
         strict_job: Job | None = ...,
         leveled_job: Job | None = ...,
         item_count: builtins.int | None = ...,
+        run_key: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_item_count", b"_item_count", "item_count", b"item_count", "job", b"job", "leveled_job", b"leveled_job", "strict_job", b"strict_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_item_count", b"_item_count", "item_count", b"item_count", "job", b"job", "leveled_job", b"leveled_job", "request_id", b"request_id", "strict_job", b"strict_job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_item_count", b"_item_count", "item_count", b"item_count", "job", b"job", "leveled_job", b"leveled_job", "request_id", b"request_id", "run_key", b"run_key", "strict_job", b"strict_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__item_count: _TypeAlias = typing.Literal["item_count"]  # noqa: Y015
     _WhichOneofArgType__item_count: _TypeAlias = typing.Literal["_item_count", b"_item_count"]  # noqa: Y015

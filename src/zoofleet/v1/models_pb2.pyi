@@ -962,6 +962,7 @@ class CustomWeights(message.Message):
     MEMORY_BYTES_FIELD_NUMBER: builtins.int
     ITEM_MILLISECONDS_FIELD_NUMBER: builtins.int
     VERIFIED_FIELD_NUMBER: builtins.int
+    EARLIER_VERSIONS_FIELD_NUMBER: builtins.int
     model: builtins.str
     """The name of the weights, such as `resnet18@parts`. Empty if they were looked up by digest."""
     pinned_model: builtins.str
@@ -1024,6 +1025,12 @@ class CustomWeights(message.Message):
     def graph(self) -> OnnxGraph:
         """Set for an ONNX model."""
 
+    @builtins.property
+    def earlier_versions(self) -> containers.RepeatedCompositeFieldContainer[WeightsVersion]:
+        """The weights that the name pointed at before, the most recently replaced first. Only set by `GetWeights` for a name,
+        and by `RestoreWeights`.
+        """
+
     def __init__(
         self,
         *,
@@ -1047,10 +1054,37 @@ class CustomWeights(message.Message):
         memory_bytes: builtins.int = ...,
         item_milliseconds: builtins.float = ...,
         verified: builtins.bool = ...,
+        earlier_versions: abc.Iterable[WeightsVersion] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "graph", b"graph", "onnx", b"onnx", "preprocessing", b"preprocessing", "quantization", b"quantization"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["activation", b"activation", "categories", b"categories", "category_count", b"category_count", "category_ids", b"category_ids", "create_time", b"create_time", "format", b"format", "graph", b"graph", "item_milliseconds", b"item_milliseconds", "keypoint_names", b"keypoint_names", "like", b"like", "memory_bytes", b"memory_bytes", "model", b"model", "notes", b"notes", "onnx", b"onnx", "pinned_model", b"pinned_model", "preprocessing", b"preprocessing", "quantization", b"quantization", "size_bytes", b"size_bytes", "tenant", b"tenant", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["activation", b"activation", "categories", b"categories", "category_count", b"category_count", "category_ids", b"category_ids", "create_time", b"create_time", "earlier_versions", b"earlier_versions", "format", b"format", "graph", b"graph", "item_milliseconds", b"item_milliseconds", "keypoint_names", b"keypoint_names", "like", b"like", "memory_bytes", b"memory_bytes", "model", b"model", "notes", b"notes", "onnx", b"onnx", "pinned_model", b"pinned_model", "preprocessing", b"preprocessing", "quantization", b"quantization", "size_bytes", b"size_bytes", "tenant", b"tenant", "verified", b"verified"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class WeightsVersion(message.Message):
+    """Weights that were replaced under their name, and can still be used by digest."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    PINNED_MODEL_FIELD_NUMBER: builtins.int
+    REPLACE_TIME_FIELD_NUMBER: builtins.int
+    pinned_model: builtins.str
+    """`builder@sha256:DIGEST`."""
+    @builtins.property
+    def replace_time(self) -> timestamp_pb2.Timestamp:
+        """When they were replaced."""
+
+    def __init__(
+        self,
+        *,
+        pinned_model: builtins.str = ...,
+        replace_time: timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["replace_time", b"replace_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["pinned_model", b"pinned_model", "replace_time", b"replace_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1226,6 +1260,34 @@ class ListWeightsResponse(message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 @typing.final
+class RestoreWeightsRequest(message.Message):
+    """Names the version to restore."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    PINNED_MODEL_FIELD_NUMBER: builtins.int
+    TENANT_FIELD_NUMBER: builtins.int
+    model: builtins.str
+    """`builder@NAME`."""
+    pinned_model: builtins.str
+    """One of its `CustomWeights.earlier_versions`. The current digest changes nothing, so the call can be retried."""
+    tenant: builtins.str
+    """The owner. Empty for the caller's own tenant, or `default`."""
+    def __init__(
+        self,
+        *,
+        model: builtins.str = ...,
+        pinned_model: builtins.str = ...,
+        tenant: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["model", b"model", "pinned_model", b"pinned_model", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
 class DeleteWeightsRequest(message.Message):
     """Names the weights to remove."""
 
@@ -1234,7 +1296,7 @@ class DeleteWeightsRequest(message.Message):
     MODEL_FIELD_NUMBER: builtins.int
     TENANT_FIELD_NUMBER: builtins.int
     model: builtins.str
-    """`builder@NAME`."""
+    """`builder@NAME`, or the `pinned_model` of an earlier version."""
     tenant: builtins.str
     """The owner. Empty for the caller's own tenant, or `default`."""
     def __init__(

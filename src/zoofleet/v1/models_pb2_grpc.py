@@ -352,6 +352,11 @@ class WeightsStub(object):
                 request_serializer=zoofleet_dot_v1_dot_models__pb2.ListWeightsRequest.SerializeToString,
                 response_deserializer=zoofleet_dot_v1_dot_models__pb2.ListWeightsResponse.FromString,
                 _registered_method=True)
+        self.RestoreWeights = channel.unary_unary(
+                '/zoofleet.v1.Weights/RestoreWeights',
+                request_serializer=zoofleet_dot_v1_dot_models__pb2.RestoreWeightsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_models__pb2.CustomWeights.FromString,
+                _registered_method=True)
         self.DeleteWeights = channel.unary_unary(
                 '/zoofleet.v1.Weights/DeleteWeights',
                 request_serializer=zoofleet_dot_v1_dot_models__pb2.DeleteWeightsRequest.SerializeToString,
@@ -375,7 +380,8 @@ class WeightsServicer(object):
     """
 
     def AddWeights(self, request_iterator, context):
-        """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced.
+        """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced, and
+        its weights become an earlier version. At the tenant's quota, the least recently used versions are deleted.
 
         Send the spec, then the file in messages of at most 2 MiB, then half-close. The last response has the weights.
 
@@ -403,6 +409,7 @@ class WeightsServicer(object):
         NOT_FOUND            the tenant has no such weights
         DATA_LOSS            a newer version stored them
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -418,11 +425,25 @@ class WeightsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def DeleteWeights(self, request, context):
-        """Removes a name. The weights are deleted once no name, unfinished job or dead letter refers to them.
+    def RestoreWeights(self, request, context):
+        """Points a name at one of its earlier versions, and returns those weights. The current ones become an earlier version.
 
         Status codes:
-        INVALID_ARGUMENT     not the name of custom weights, or a digest, which several names may share
+        INVALID_ARGUMENT     `model` is not the name of custom weights, or `pinned_model` is not a digest of its builder
+        NOT_FOUND            the name has no such version
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteWeights(self, request, context):
+        """Removes a name with its earlier versions, or one earlier version. The weights are deleted once no name, unfinished
+        job or dead letter refers to them.
+
+        Status codes:
+        INVALID_ARGUMENT     not the name of custom weights, or a digest that is no earlier version
         NOT_FOUND            the tenant has no such name
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -458,6 +479,11 @@ def add_WeightsServicer_to_server(servicer, server):
                     servicer.ListWeights,
                     request_deserializer=zoofleet_dot_v1_dot_models__pb2.ListWeightsRequest.FromString,
                     response_serializer=zoofleet_dot_v1_dot_models__pb2.ListWeightsResponse.SerializeToString,
+            ),
+            'RestoreWeights': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreWeights,
+                    request_deserializer=zoofleet_dot_v1_dot_models__pb2.RestoreWeightsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_models__pb2.CustomWeights.SerializeToString,
             ),
             'DeleteWeights': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteWeights,
@@ -558,6 +584,33 @@ class Weights(object):
             '/zoofleet.v1.Weights/ListWeights',
             zoofleet_dot_v1_dot_models__pb2.ListWeightsRequest.SerializeToString,
             zoofleet_dot_v1_dot_models__pb2.ListWeightsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreWeights(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/zoofleet.v1.Weights/RestoreWeights',
+            zoofleet_dot_v1_dot_models__pb2.RestoreWeightsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_models__pb2.CustomWeights.FromString,
             options,
             channel_credentials,
             insecure,

@@ -234,7 +234,8 @@ class WeightsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> WeightsAsyncStub: ...
     AddWeights: _grpc.StreamStreamMultiCallable[_models_pb2.AddWeightsRequest, _models_pb2.AddWeightsResponse]
-    """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced.
+    """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced, and
+    its weights become an earlier version. At the tenant's quota, the least recently used versions are deleted.
 
     Send the spec, then the file in messages of at most 2 MiB, then half-close. The last response has the weights.
 
@@ -258,6 +259,7 @@ class WeightsStub:
       NOT_FOUND            the tenant has no such weights
       DATA_LOSS            a newer version stored them
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     ListWeights: _grpc.UnaryUnaryMultiCallable[_models_pb2.ListWeightsRequest, _models_pb2.ListWeightsResponse]
     """Lists a tenant's weights by name, without their categories.
@@ -265,11 +267,21 @@ class WeightsStub:
     Status codes:
       INVALID_ARGUMENT     a negative page_size or a page_token from a different listing
     """
-    DeleteWeights: _grpc.UnaryUnaryMultiCallable[_models_pb2.DeleteWeightsRequest, _models_pb2.DeleteWeightsResponse]
-    """Removes a name. The weights are deleted once no name, unfinished job or dead letter refers to them.
+    RestoreWeights: _grpc.UnaryUnaryMultiCallable[_models_pb2.RestoreWeightsRequest, _models_pb2.CustomWeights]
+    """Points a name at one of its earlier versions, and returns those weights. The current ones become an earlier version.
 
     Status codes:
-      INVALID_ARGUMENT     not the name of custom weights, or a digest, which several names may share
+      INVALID_ARGUMENT     `model` is not the name of custom weights, or `pinned_model` is not a digest of its builder
+      NOT_FOUND            the name has no such version
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    """
+    DeleteWeights: _grpc.UnaryUnaryMultiCallable[_models_pb2.DeleteWeightsRequest, _models_pb2.DeleteWeightsResponse]
+    """Removes a name with its earlier versions, or one earlier version. The weights are deleted once no name, unfinished
+    job or dead letter refers to them.
+
+    Status codes:
+      INVALID_ARGUMENT     not the name of custom weights, or a digest that is no earlier version
       NOT_FOUND            the tenant has no such name
     """
     ReadWeights: _grpc.UnaryStreamMultiCallable[_models_pb2.ReadWeightsRequest, _models_pb2.ReadWeightsResponse]
@@ -294,7 +306,8 @@ class WeightsAsyncStub(WeightsStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     AddWeights: _aio.StreamStreamMultiCallable[_models_pb2.AddWeightsRequest, _models_pb2.AddWeightsResponse]  # type: ignore[assignment]
-    """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced.
+    """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced, and
+    its weights become an earlier version. At the tenant's quota, the least recently used versions are deleted.
 
     Send the spec, then the file in messages of at most 2 MiB, then half-close. The last response has the weights.
 
@@ -318,6 +331,7 @@ class WeightsAsyncStub(WeightsStub):
       NOT_FOUND            the tenant has no such weights
       DATA_LOSS            a newer version stored them
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     ListWeights: _aio.UnaryUnaryMultiCallable[_models_pb2.ListWeightsRequest, _models_pb2.ListWeightsResponse]  # type: ignore[assignment]
     """Lists a tenant's weights by name, without their categories.
@@ -325,11 +339,21 @@ class WeightsAsyncStub(WeightsStub):
     Status codes:
       INVALID_ARGUMENT     a negative page_size or a page_token from a different listing
     """
-    DeleteWeights: _aio.UnaryUnaryMultiCallable[_models_pb2.DeleteWeightsRequest, _models_pb2.DeleteWeightsResponse]  # type: ignore[assignment]
-    """Removes a name. The weights are deleted once no name, unfinished job or dead letter refers to them.
+    RestoreWeights: _aio.UnaryUnaryMultiCallable[_models_pb2.RestoreWeightsRequest, _models_pb2.CustomWeights]  # type: ignore[assignment]
+    """Points a name at one of its earlier versions, and returns those weights. The current ones become an earlier version.
 
     Status codes:
-      INVALID_ARGUMENT     not the name of custom weights, or a digest, which several names may share
+      INVALID_ARGUMENT     `model` is not the name of custom weights, or `pinned_model` is not a digest of its builder
+      NOT_FOUND            the name has no such version
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    """
+    DeleteWeights: _aio.UnaryUnaryMultiCallable[_models_pb2.DeleteWeightsRequest, _models_pb2.DeleteWeightsResponse]  # type: ignore[assignment]
+    """Removes a name with its earlier versions, or one earlier version. The weights are deleted once no name, unfinished
+    job or dead letter refers to them.
+
+    Status codes:
+      INVALID_ARGUMENT     not the name of custom weights, or a digest that is no earlier version
       NOT_FOUND            the tenant has no such name
     """
     ReadWeights: _aio.UnaryStreamMultiCallable[_models_pb2.ReadWeightsRequest, _models_pb2.ReadWeightsResponse]  # type: ignore[assignment]
@@ -357,7 +381,8 @@ class WeightsServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_models_pb2.AddWeightsRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_models_pb2.AddWeightsResponse], _abc.AsyncIterator[_models_pb2.AddWeightsResponse]]:
-        """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced.
+        """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced, and
+        its weights become an earlier version. At the tenant's quota, the least recently used versions are deleted.
 
         Send the spec, then the file in messages of at most 2 MiB, then half-close. The last response has the weights.
 
@@ -387,6 +412,7 @@ class WeightsServicer(metaclass=_abc_1.ABCMeta):
           NOT_FOUND            the tenant has no such weights
           DATA_LOSS            a newer version stored them
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
 
     @_abc_1.abstractmethod
@@ -402,15 +428,31 @@ class WeightsServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
+    def RestoreWeights(
+        self,
+        request: _models_pb2.RestoreWeightsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_models_pb2.CustomWeights, _abc.Awaitable[_models_pb2.CustomWeights]]:
+        """Points a name at one of its earlier versions, and returns those weights. The current ones become an earlier version.
+
+        Status codes:
+          INVALID_ARGUMENT     `model` is not the name of custom weights, or `pinned_model` is not a digest of its builder
+          NOT_FOUND            the name has no such version
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        """
+
+    @_abc_1.abstractmethod
     def DeleteWeights(
         self,
         request: _models_pb2.DeleteWeightsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_models_pb2.DeleteWeightsResponse, _abc.Awaitable[_models_pb2.DeleteWeightsResponse]]:
-        """Removes a name. The weights are deleted once no name, unfinished job or dead letter refers to them.
+        """Removes a name with its earlier versions, or one earlier version. The weights are deleted once no name, unfinished
+        job or dead letter refers to them.
 
         Status codes:
-          INVALID_ARGUMENT     not the name of custom weights, or a digest, which several names may share
+          INVALID_ARGUMENT     not the name of custom weights, or a digest that is no earlier version
           NOT_FOUND            the tenant has no such name
         """
 

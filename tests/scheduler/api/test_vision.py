@@ -618,7 +618,7 @@ async def test_a_client_that_vanishes_at_any_moment_leaves_nothing(cluster: Clus
     await cluster.start_worker("b", "--loaded", MODEL)
     await see(cluster)
     router = Router(scheduler._fleet)
-    handler: Any = vision_proxy.handler(router, scheduler._queue.weights, scheduler._config)
+    handler: Any = vision_proxy.handler(router, scheduler._queue.weights, scheduler._config, scheduler._queue.counts)
     serve = handler.service(SimpleNamespace(method="/zoofleet.v1.Vision/Classify")).stream_stream
 
     async def requests() -> AsyncIterator[bytes]:

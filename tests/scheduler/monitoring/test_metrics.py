@@ -35,7 +35,7 @@ def model_of(lease: Lease) -> str:
 
 
 async def read(queue: Queue, store: Store) -> dict[str, dict[Any, float]]:
-    return values(list(await SchedulerMetrics(queue.counts, Fleet(store, LIMITS), store, LIMITS).read()))
+    return values(list(await SchedulerMetrics(queue, Fleet(store, LIMITS), store, LIMITS).read()))
 
 
 async def test_the_queue_is_counted_by_tenant_model_and_priority(queue: Queue, store: Store) -> None:

@@ -14,6 +14,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import FORMAT
 from zoofleet.errors import (
     FailedPreconditionError,
+    InvalidModelNameError,
     InvalidWeightsError,
     ResourceExhaustedError,
     UnavailableError,
@@ -52,7 +53,7 @@ async def add(scheduler, data, name=NAME, tenant="default", sent=None, number=FO
     weights = models_pb2.CustomWeights(
         pinned_model=str(pinned), tenant=tenant, size_bytes=len(data), format=number, **fields
     )
-    await scheduler._queue.weights.add(name, weights, chunks())
+    scheduler.notes = await scheduler._queue.weights.add(name, weights, chunks())
     return pinned
 
 
@@ -125,6 +126,59 @@ async def test_the_quota_is_per_tenant(scheduler):
     await add(scheduler, b"b" * 15, tenant="other")
     with pytest.raises(ResourceExhaustedError, match="'default' over its limit of 20"):
         await add(scheduler, b"c" * 15, ModelName.parse("resnet18@more"))
+
+
+@pytest.mark.slow
+async def test_replaced_weights_stay_until_their_name_or_version_is_deleted(scheduler, tmp_path):
+    other = ModelName.parse("resnet18@other")
+    first, second, third = [await add(scheduler, data) for data in (b"1", b"2", b"3")]
+    of_other = [await add(scheduler, data, other) for data in (b"1", b"4")]
+    await add(scheduler, b"unused", ModelName.parse("resnet18@unused"))
+    async with AsyncClient(scheduler.address) as client:
+        await client.remove_weights("resnet18@unused")
+        await until(lambda: len(stored(tmp_path)) == 4)  # a grace period has passed
+        assert list((await client.get_weights(str(NAME))).earlier_versions) == [str(second), str(first)]
+        assert await read(scheduler, second) == b"2"
+
+        restored = await client.restore_weights(str(NAME), str(first))
+        assert (restored.pinned_model, [*restored.earlier_versions]) == (str(first), [str(third), str(second)])
+        assert await client.restore_weights(str(NAME), str(first)) == restored  # as when the call is retried
+        with pytest.raises(UnknownWeightsError, match=f"no earlier version {of_other[1]}; it has {third}"):
+            await client.restore_weights(str(NAME), str(of_other[1]))
+        with pytest.raises(UnknownWeightsError):
+            await client.restore_weights(str(NAME), str(third), tenant="other")
+
+        await client.remove_weights(str(second))
+        with pytest.raises(InvalidModelNameError, match="earlier version"):
+            await client.remove_weights(str(of_other[1]))
+        await until(lambda: second.digest not in stored(tmp_path))
+        await client.remove_weights(str(NAME))
+        await until(lambda: stored(tmp_path) == sorted(each.digest for each in of_other))
+        await client.remove_weights(str(other))
+        await until(lambda: not stored(tmp_path))
+    assert not await scheduler._store.call("KEYS", f"{keys.ROOT}:tenant:default:weights*")
+
+
+@pytest.mark.slow
+async def test_daily_replacements_evict_the_versions_that_nobody_uses(scheduler, tmp_path):
+    registry = scheduler._queue.weights
+    of_other_tenant = [await add(scheduler, b"other %d" % day, tenant="other") for day in range(2)]
+    pinned, versions = await add(scheduler, b"day00"), []
+    for day in range(1, 12):  # the quota holds four
+        versions.append(await add(scheduler, b"day%02d" % day))
+        await asyncio.sleep(0.005)
+        await registry.get(pinned, "default")
+        if day % 3 == 0:
+            await until(lambda: len(stored(tmp_path)) <= 4 + len(of_other_tenant))
+    await until(lambda: stored(tmp_path) == sorted(each.digest for each in (pinned, *versions[-3:], *of_other_tenant)))
+    with pytest.raises(UnknownWeightsError, match="at the tenant's quota"):
+        await registry.get(versions[0], "default")
+
+    await add(scheduler, b"x" * 15, ModelName.parse("resnet18@large"))  # a new name also takes the versions' space
+    assert await registry.earlier_versions(NAME, "default") == []
+    assert len(scheduler.notes) == 3 and f"deleted {pinned}, an earlier version of {NAME}" in scheduler.notes[-1]
+    with pytest.raises(ResourceExhaustedError):
+        await add(scheduler, b"y", ModelName.parse("resnet18@more"))
 
 
 async def test_adding_again_repairs_lost_files(scheduler, tmp_path):

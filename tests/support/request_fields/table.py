@@ -125,6 +125,7 @@ def _job_spec(item):
         "spec.job.output.uri": Applied(KEEP, output),
         "spec.job.output.format": Stored("FORMAT_PARQUET", output),
         "spec.request_id": Shown("scheduler/api/test_jobs.py::test_the_same_request_makes_one_job"),
+        "spec.run_key": Shown("cli/test_unattended.py::test_a_run_key_tells_a_repeated_job_from_another"),
         "spec.item_count": Refused(2, "after 1 of the 2 items"),
         "spec.strict_job": Applied(other, {"spec.job": CLEAR}),
         "spec.leveled_job": Applied(other, {"spec.job": CLEAR}),
@@ -421,6 +422,13 @@ TABLE = {
     "AddWeights": _add_weights(),
     "GetWeights": _named(model=lambda servers: servers.kept_weights, tenant="acme"),
     "ListWeights": _listing("ListWeights", lambda servers: servers.kept_weights, {"tenant": "acme"}, tenant=KEEP),
+    "RestoreWeights": (
+        {},
+        dict.fromkeys(
+            ("model", "pinned_model", "tenant"),
+            Shown("cluster/test_custom_weights.py::test_a_replaced_version_can_be_pinned_and_rolled_back_to"),
+        ),
+    ),
     "DeleteWeights": ({}, dict.fromkeys(("model", "tenant"), Shown(_REQUESTS + "test_added_weights_have_their_spec"))),
     "GetWorker": _named(name="workers/a"),
     "ListWorkers": _listing("ListWorkers"),

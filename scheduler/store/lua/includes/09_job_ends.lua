@@ -96,7 +96,9 @@ local function finish(job, state, added)
     schedule_output(job, now)
     publish_event('output')
   end
-  if state == FAILED then
+  -- An empty manifest fails its job, but only means that there is nothing to do, which must raise no alert.
+  local status = state == FAILED and redis.call('HGET', name, 'error') or ''
+  if state == FAILED and not (string.find(status, 'EmptyInputError') or string.find(status, 'EmptyFolderError')) then
     publish_event('failed ' .. job)
   end
   publish_event('job ' .. job)

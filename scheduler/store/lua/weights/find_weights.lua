@@ -12,4 +12,7 @@ if not digest or redis.call('EXISTS', key('weights', digest)) == 0 then
 end
 run_when_full()
 redis.call('ZADD', key('blobs', 'unnamed_weights'), 'XX', now_ms(), digest)
+if ARGV[3] ~= '' then -- at the quota, the earlier versions that nobody pins go first
+  redis.call('HSET', key('weights', digest), 'used', whole(now_ms()))
+end
 return redis.call('HMGET', key('weights', digest), 'info', 'folder')

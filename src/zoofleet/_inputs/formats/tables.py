@@ -26,6 +26,8 @@ _RECORD_LINES: Final = 1000
 """Maximum lines that a record with quoted line breaks may span."""
 
 _SEPARATOR_HINT: Final = re.compile(r'"?sep=(.)', re.IGNORECASE)
+_URL: Final = re.compile(r"\w+://[^\s,;|]+[,;|]?")
+"""A line of a cell with several URLs. Other line breaks in that column come from a quote that is not closed."""
 _LOCATION: Final = re.compile(r'[^"]*\.[A-Za-z]\w{1,4}|[^\s"]*[A-Za-z:]/[^\s"]+')
 """A file name with a suffix, a path or a URI."""
 
@@ -218,7 +220,8 @@ class _Table:
         except csv.Error:
             record = []
         uri = self._columns["uri"]
-        if not record or "\n" in "".join(record[uri : uri + 1]).strip():
+        cell = "".join(record[uri : uri + 1]).strip()
+        if not record or ("\n" in cell and not all(_URL.fullmatch(each.strip()) for each in cell.splitlines())):
             self._lines.unread.extendleft(reversed(taken[1:]))
             record = _split(first[1], self._delimiter)
             if self._delimiter != "\t" and self._has_stray_quote(record):

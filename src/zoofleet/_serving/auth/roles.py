@@ -86,6 +86,7 @@ _ROLES: Final = {
         "AddWeights": _SUBMIT,
         "GetWeights": _READ,
         "ListWeights": _READ,
+        "RestoreWeights": _SUBMIT,
         "DeleteWeights": _SUBMIT,
         "ReadWeights": _WORKER,
     },

@@ -1,0 +1,129 @@
+"""Tells a script or workflow scheduler how `zoofleet submit` has ended, by its exit code and with `--json`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, redirect_stdout
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final
+
+import typer
+
+from zoofleet._cli.listing import print_json
+from zoofleet._terminal.console import notice, only_stderr
+from zoofleet._wire.logins import without_login
+from zoofleet.errors import EmptyFolderError, EmptyInputError, UsageError, ZoofleetError
+
+if TYPE_CHECKING:
+    from zoofleet import Job
+    from zoofleet._runs.report import Report
+
+_NOTHING_TO_DO: Final = 99
+"""The exit code that Airflow's BashOperator takes for a skipped task by default."""
+
+_EMPTY: Final = (EmptyInputError, EmptyFolderError)
+_CTRL_C: Final = 130
+
+
+class Status(Enum):
+    """How a run has ended. The JSON object has the name in lowercase."""
+
+    SUCCEEDED = auto()
+    QUEUED = auto()
+    NOTHING_TO_DO = auto()
+    FAILED = auto()
+    INTERRUPTED = auto()
+
+
+class Outcome:
+    """Collects the result of one `submit` command.
+
+    Args:
+        output: the command's output, as given.
+        detaches: whether the command only queues its jobs.
+
+    Attributes:
+        report: the run's report. None until the run has returned it.
+        queued: the jobs as they were queued, for a run that ends without a report.
+    """
+
+    def __init__(self, output: str | None, *, detaches: bool = False) -> None:
+        self.report: Report | None = None
+        self.queued: list[Job] = []
+        self._output = output
+        self._detaches = detaches
+
+    @contextmanager
+    def reporting(self, *, as_json: bool, is_detailed: bool) -> Iterator[None]:
+        """Exit with the run's code after the block. With `as_json`, print the JSON object however the block ends."""
+        error: BaseException | None = None
+        try:
+            with ExitStack() as redirects:
+                if as_json:
+                    redirects.enter_context(only_stderr())
+                    redirects.enter_context(redirect_stdout(sys.stderr))  # other threads and libraries print too
+                yield
+        except BaseException as raised:
+            error = raised
+            if not (is_detailed and isinstance(error, _EMPTY)):
+                raise
+            notice(f"Nothing to do: {error}")
+        finally:
+            if as_json:
+                self.print_json(error)
+        raise typer.Exit(self._exit_code(error, is_detailed=is_detailed))
+
+    def print_json(self, error: BaseException | None) -> None:
+        """Print the object that docs/errors.md describes. `error` is the exception that has ended the command."""
+        report, status = self.report, self._status(error)
+        is_counted = report is not None and not self._detaches
+        print_json(
+            {
+                "status": status,
+                "output": self._output and without_login(self._output),
+                "result_count": report.result_count if report and is_counted else None,
+                "error_count": report.error_count if report and is_counted else None,
+                "skipped_count": report.skipped_count if report and is_counted else None,
+                "repeated": bool(report and report.is_repeat),
+                "error": None if status is Status.INTERRUPTED else self._cause(error, status),
+                "jobs": report.jobs if report else self.queued,
+            }
+        )
+
+    def _status(self, error: BaseException | None) -> Status:
+        if isinstance(error, KeyboardInterrupt) or (isinstance(error, typer.Exit) and error.exit_code == _CTRL_C):
+            return Status.INTERRUPTED
+        if error is not None or (report := self.report) is None:
+            return Status.NOTHING_TO_DO if isinstance(error, _EMPTY) else Status.FAILED
+        if report.has_no_input:
+            return Status.NOTHING_TO_DO
+        if not report.is_within_tolerance:
+            return Status.FAILED
+        if self._detaches and not report.is_repeat:
+            return Status.QUEUED
+        has_pruned = any(job.output and job.output.pruned_count for job in report.jobs)
+        has_worked = report.result_count or has_pruned or report.is_repeat or report.is_resumed
+        return Status.SUCCEEDED if has_worked else Status.NOTHING_TO_DO
+
+    def _exit_code(self, error: BaseException | None, *, is_detailed: bool) -> int:
+        status = self._status(error)
+        if is_detailed or self.report is None:
+            return {Status.FAILED: 1, Status.NOTHING_TO_DO: _NOTHING_TO_DO}.get(status, 0)
+        if self.report.exit_code and status is Status.SUCCEEDED:
+            notice("The errors are within --max-error-share. To exit with 0 then, add --detailed-exit-codes.")
+        return self.report.exit_code
+
+    def _cause(self, error: BaseException | None, status: Status) -> ZoofleetError | None:
+        """Return why the run has failed or has found no input."""
+        if isinstance(error, ZoofleetError):
+            return error
+        if error is not None:
+            is_usage = getattr(error, "exit_code", None) == 2
+            message = getattr(error, "format_message", error.__str__)()
+            return (UsageError if is_usage else ZoofleetError)(message)
+        if (report := self.report) is None or status in (Status.SUCCEEDED, Status.QUEUED):
+            return None
+        if of_jobs := [each for job in report.jobs for each in (job.error, job.output and job.output.error) if each]:
+            return of_jobs[0]
+        return ZoofleetError(report.problem) if report.problem else None

@@ -1,0 +1,141 @@
+"""The alert rules, evaluated by promtool on series that a real cluster has served."""
+
+import subprocess
+import urllib.error
+import urllib.request
+from contextlib import suppress
+from pathlib import Path
+
+import grpc
+import pytest
+import yaml
+from prometheus_client.parser import text_string_to_metric_families
+from tests.support.cluster import jpegs
+from tests.support.ports import free_port
+from tests.support.tools import tool
+from tests.support.waiting import block_until
+
+from zoofleet import Classify, Client, Manifest
+from zoofleet.errors import DeadlineExceededError, EmptyInputError, IncompleteWarning, UnavailableError
+from zoofleet.inference import open_inference_pb2 as inference_pb2
+from zoofleet.inference import open_inference_pb2_grpc as inference_pb2_grpc
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+RULES = Path(__file__).parents[2] / "deploy/chart/monitoring/rules.yaml"
+MODEL = "squeezenet1_1@random"
+IMAGE = next(jpegs(1))
+MINUTES = 12
+"""Scrapes per situation. promtool takes them for a minute apart, which is longer than any alert's `for` here."""
+
+
+class Recorder:
+    def __init__(self, cluster, folder):
+        self.metrics, self.http, self.folder = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}", folder
+        self.address = cluster.address
+        cluster.start_scheduler(
+            "--metrics-address", self.metrics, "--http-address", self.http, "--uri-prefix", f"{folder.as_uri()}/"
+        )
+
+    def scrape(self):
+        with urllib.request.urlopen(f"http://{self.metrics}/metrics", timeout=60) as response:
+            families = text_string_to_metric_families(response.read().decode())
+        return {
+            each.name
+            + "{"
+            + ",".join(f'{key}="{value}"' for key, value in sorted(each.labels.items()))
+            + "}": each.value
+            for family in families
+            for each in family.samples
+        }
+
+    def waiting(self, reason):
+        return self.scrape()[f'zoofleet_waiting_jobs{{reason="{reason}"}}']
+
+    def call_with_each_protocol(self):
+        with Client(self.address, retry_timeout=0) as client, suppress(UnavailableError):
+            client.classify(IMAGE, model=MODEL)
+        request = urllib.request.Request(f"http://{self.http}/v1/models/{MODEL}:predict", IMAGE)
+        try:
+            urllib.request.urlopen(request, timeout=120).close()
+        except urllib.error.HTTPError as error:
+            error.close()
+        infer = inference_pb2.ModelInferRequest(model_name=MODEL)
+        infer.inputs.add(name="pixels", datatype="UINT8", shape=[1, 64, 64, 3])
+        infer.raw_input_contents.append(bytes(64 * 64 * 3))
+        with grpc.insecure_channel(self.address) as channel, suppress(grpc.RpcError):
+            inference_pb2_grpc.GRPCInferenceServiceStub(channel).ModelInfer(infer, timeout=120)
+
+    def assert_firing(self, expected, each_minute):
+        """Record the series while `each_minute` runs, and check that exactly these alerts fire at their end."""
+        scrapes = []
+        for _ in range(MINUTES + 1):
+            each_minute()
+            scrapes.append(self.scrape())
+        series = [
+            {"series": name, "values": " ".join(f"{each[name]:f}" if name in each else "_" for each in scrapes)}
+            for name in set().union(*scrapes)
+        ]
+        check = {
+            "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+            "eval_time": f"{MINUTES}m",
+            "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": count} for name, count in expected.items()],
+        }
+        test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+        (self.folder / "rules.yaml").write_text(yaml.safe_dump(yaml.safe_load(RULES.read_text())["spec"]))
+        (self.folder / "test.yaml").write_text(yaml.safe_dump({"rule_files": ["rules.yaml"], "tests": [test]}))
+        command = [tool("promtool"), "test", "rules", "test.yaml"]
+        done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_alerts_fire_for_outages_and_blocked_jobs_but_not_for_a_pool_at_zero(cluster, tmp_path, monkeypatch):
+    recorder = Recorder(cluster, tmp_path)
+    (tmp_path / "mirror").mkdir()
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
+    monkeypatch.setenv("ZOOFLEET_WEIGHTS_MIRROR", str(tmp_path / "mirror"))
+    with Client(cluster.address) as client:
+        recorder.assert_firing({"ZoofleetCallsFail": 3}, recorder.call_with_each_protocol)
+        with pytest.raises(DeadlineExceededError, match=r"last error was: .*worker") as raised:
+            client.classify(IMAGE, model=MODEL, timeout=1)
+        assert isinstance(raised.value.__cause__, UnavailableError)
+
+        first = client.create_job([IMAGE], Classify(MODEL), tenant="a")
+        with pytest.raises(DeadlineExceededError, match="no worker is registered"):
+            client.wait_output(first.name, timeout=1)
+        recorder.assert_firing({"ZoofleetNoWorkers": 1}, lambda: None)
+
+        worker = cluster.start_worker()
+        client.wait_job(first.name)
+
+        def work():
+            client.wait_job(client.create_job([IMAGE], Classify(MODEL), tenant="a").name)
+            recorder.call_with_each_protocol()
+
+        def work_and_find_nothing():
+            work()
+            job = client.create_job(Manifest((tmp_path / "empty.csv").as_uri()), Classify(MODEL))
+            with pytest.warns(IncompleteWarning):
+                assert isinstance(client.wait_job(job.name).error, EmptyInputError)
+
+        (tmp_path / "empty.csv").write_text("uri\n")
+        recorder.assert_firing({}, work_and_find_nothing)
+        calls = {name: count for name, count in recorder.scrape().items() if "direct_calls" in name and count}
+        assert [count for name, count in calls.items() if 'code="OK"' in name] == [MINUTES + 1] * 3, calls
+
+        blocked = [
+            client.create_job([IMAGE], Classify(MODEL), tenant="b", pool="gpus"),
+            client.create_job([IMAGE], Classify("resnet18"), tenant="b"),
+        ]
+        block_until(lambda: recorder.waiting("model") == 1, "the worker to miss the weights")
+        recorder.assert_firing({"ZoofleetNoWorkers": 1, "ZoofleetJobsBlocked": 1}, work)
+
+        client.pause_job(blocked[0].name)
+        client.cancel_job(blocked[1].name)
+        worker.terminate()
+        block_until(lambda: not list(client.list_workers()), "the pool to scale to zero")
+        block_until(
+            lambda: not any(value for name, value in recorder.scrape().items() if "queue_items" in name), "a new census"
+        )
+        assert recorder.waiting("paused") == 1
+        recorder.assert_firing({}, lambda: None)

@@ -29,6 +29,7 @@ configMapGenerator:
       # The headless service: a worker registers with one scheduler, and finds another one where that has gone.
       - ZOOFLEET_SCHEDULER=dns:///zoofleet-schedulers:50051
       - ZOOFLEET_PLAN_CACHE=/cache/plans
+      - ZOOFLEET_WEIGHTS_CACHE=/cache/weights
       # 30% of the volume each
       - ZOOFLEET_PLAN_CACHE_BYTES=6442450944
       - ZOOFLEET_WEIGHTS_CACHE_BYTES=6442450944

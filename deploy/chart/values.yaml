@@ -2,6 +2,7 @@
 
 image:
   registry: "" # such as registry.example.com/vision; empty for images that are already on the nodes
+  mirror: "" # a private registry for every image: it prefixes redis.image, and is the default of `registry`
   tag: "" # default: the chart's appVersion
   pullPolicy: IfNotPresent
   pullSecrets: [] # names of Secrets
@@ -44,7 +45,7 @@ worker:
     ZOOFLEET_GRACE: 30
   envFromSecrets: []
   resources:
-    # A GPU needs three cores per 1,000 images/s, for decoding: see examples/cpu-and-gpu.yaml.
+    # A GPU needs cores for decoding: see docs/gpus.md and examples/cpu-and-gpu.yaml.
     # ephemeral-storage covers cacheSize and the usual use of /tmp.
     requests: {cpu: "4", memory: 8Gi, ephemeral-storage: 30Gi}
     limits: {cpu: "4", memory: 8Gi}
@@ -158,17 +159,6 @@ loadBalancer:
   enabled: false
   annotations: {}
 
-# Publishes the gRPC API through an ingress controller, which terminates TLS. Needs tokens.
-# For ingress-nginx 1.11 or newer, the chart sets the backend protocol, removes the body size limit, and allows a day
-# between responses. If clients pause for over a minute while sending, raise the controller's client-body-timeout.
-# Other controllers need their own annotations, and usually tls.enabled=false.
-ingress:
-  enabled: false
-  className: "" # default: the cluster's default class
-  host: "" # such as zoofleet.example.com
-  tlsSecret: "" # the Secret with the host's certificate; default: the controller's certificate
-  annotations: {} # these take precedence over the chart's
-
 # Publishes the gRPC API through an existing Gateway, which terminates TLS. Needs tokens and tls.enabled=false.
 # With Envoy Gateway, also apply deploy/components/gateway/envoy-gateway.yaml, which removes its timeouts.
 grpcRoute:
@@ -176,6 +166,18 @@ grpcRoute:
   parentRefs: [] # the Gateway's HTTPS listener, such as {name: public, namespace: gateways, sectionName: https}
   hostnames: []
   annotations: {}
+
+# Publishes the gRPC API through an ingress controller, which terminates TLS. Needs tokens. For Traefik, see
+# examples/traefik.yaml. Other controllers need their own annotations, and usually tls.enabled=false.
+# ingress-nginx is retired, and gets no security fixes. For its version 1.11 or newer, the chart sets the backend
+# protocol, removes the body size limit, and allows a day between responses. If clients pause for over a minute while
+# sending, raise its client-body-timeout.
+ingress:
+  enabled: false
+  className: "" # default: the cluster's default class
+  host: "" # such as zoofleet.example.com
+  tlsSecret: "" # the Secret with the host's certificate; default: the controller's certificate
+  annotations: {} # these take precedence over the chart's
 
 networkPolicy:
   enabled: true

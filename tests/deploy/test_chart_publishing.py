@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import re
+from pathlib import PurePosixPath
 
 import pytest
 from tests.support.kubernetes.renderings import RenderingError, find, helm, pod_templates, rendering, variables
@@ -117,3 +119,30 @@ def test_values_of_an_earlier_release_render():
     keys = ["tokens", "ingress", "grpcRoute", "service", "test", "scheduler.podSpec", "worker.podSpec", "redis.podSpec"]
     documents = render(*(f"{key}=null" for key in keys))
     assert list(pod_templates(documents)) == list(pod_templates(rendering("chart")))
+
+
+def test_traefik_is_told_on_the_service_to_use_http2():
+    annotations = find(rendering("chart-traefik"), "Service", "zoofleet")["metadata"]["annotations"]
+    assert annotations == {"traefik.ingress.kubernetes.io/service.serversscheme": "h2c"}
+
+
+@pytest.mark.parametrize(
+    ("values", "ours", "redis"),
+    [
+        ("{mirror: mirror.test/a}", "mirror.test/a/zoofleet-", "mirror.test/a/redis:"),
+        ("{mirror: mirror.test, registry: own.test}", "own.test/zoofleet-", "mirror.test/redis:"),
+        ("{mirror: m.test}\nredis: {image: m.test/redis:8}", "m.test/zoofleet-", "m.test/redis:"),
+        ("{registry: own.test}", "own.test/zoofleet-", "redis:"),
+    ],
+)
+def test_a_mirror_serves_every_image(values, ours, redis):
+    images = set(re.findall(r"'image': '([^']+)'", str(helm(f"image: {values}"))))
+    assert len(images) == 3 and all(image.startswith(redis if "redis" in image else ours) for image in images)
+
+
+def test_custom_weights_are_kept_outside_the_folders_that_a_mount_creates_as_root():
+    documents = helm("weightsCache: {enabled: true}")
+    folder = PurePosixPath(find(documents, "ConfigMap", "zoofleet-worker")["data"]["ZOOFLEET_WEIGHTS_CACHE"])
+    (container,) = find(documents, "Deployment", "zoofleet-worker")["spec"]["template"]["spec"]["containers"]
+    mounts = {PurePosixPath(each["mountPath"]) for each in container["volumeMounts"]}
+    assert folder.parent in mounts and not any(mount.is_relative_to(folder) for mount in mounts)

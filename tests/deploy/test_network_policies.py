@@ -88,6 +88,7 @@ FEATURES = {
     "chart-cpu-and-gpu": "keda",
     "chart-gateway": "proxy",
     "chart-ingress": "proxy",
+    "chart-traefik": "proxy",
     "chart-spot": "keda",
     "chart-production": "keda external-redis monitoring cloud-identity",
     "chart-guide": "keda cameras",

@@ -1,4 +1,5 @@
-# Published through ingress-nginx. Needs the Secrets zoofleet-tokens (docs/kubernetes.md) and zoofleet-example-com.
+# Published through ingress-nginx, which is retired: prefer gateway.yaml or traefik.yaml.
+# Needs the Secrets zoofleet-tokens (docs/kubernetes.md) and zoofleet-example-com.
 tokens:
   existingSecret: zoofleet-tokens
 ingress:

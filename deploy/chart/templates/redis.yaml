@@ -5,7 +5,8 @@ automountServiceAccountToken: false
 {{- include "zoofleet.placement" .Values.redis | nindent 0 }}
 containers:
   - name: redis
-    image: {{ quote .Values.redis.image }}
+    {{- $mirror := printf "%s/" (.Values.image.mirror | default "") | trimPrefix "/" }}
+    image: {{ printf "%s%s" $mirror (trimPrefix $mirror .Values.redis.image) | quote }}
     command: [redis-server]
     {{- $args := splitList " " "--appendonly yes --maxmemory-policy noeviction --dir /data --protected-mode no" }}
     {{- with dig "limits" "memory" "" .Values.redis.resources }}{{/* a full Redis refuses writes, and is not killed */}}

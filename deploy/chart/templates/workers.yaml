@@ -70,6 +70,7 @@ containers:
       - {name: cache, mountPath: /cache}
       {{- include "zoofleet.securityMounts" $root | nindent 6 }}
       {{- if $root.Values.weightsCache.enabled }}
+      {{- /* The runtime creates its parents as root, so ZOOFLEET_WEIGHTS_CACHE must be elsewhere. */}}
       - {name: weights, mountPath: /cache/torch/hub/checkpoints}
       {{- end }}
       {{- range .volumeMounts }}
@@ -117,6 +118,7 @@ spec:
   "ZOOFLEET_SCHEDULER" "dns:///zoofleet-schedulers:50051"
   "ZOOFLEET_PLAN_CACHE" "/cache/plans"
   "ZOOFLEET_PLAN_CACHE_BYTES" (include "zoofleet.percent" (list $cacheSize 30))
+  "ZOOFLEET_WEIGHTS_CACHE" "/cache/weights"
   "ZOOFLEET_WEIGHTS_CACHE_BYTES" (include "zoofleet.percent" (list $cacheSize 30))
 ) }}
 {{- if $.Values.monitoring.enabled }}

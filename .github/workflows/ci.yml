@@ -15,10 +15,10 @@ jobs:
       matrix:
         python: ["3.11", "3.13"]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the compatibility check and the order of the slow tests need the history
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
       # The Kubernetes API server of the tests runs in a user namespace, which Ubuntu restricts.
@@ -27,7 +27,7 @@ jobs:
         name: Make room for torch's CUDA wheels
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /opt/hostedtoolcache/CodeQL
       - run: .ci/run
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         if: always()
         with:
           name: durations-${{ matrix.python }}
@@ -40,10 +40,10 @@ jobs:
       matrix:
         name: [oldest, local, minimum, client]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the git URL must be a complete repository
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: | # the last is the default
             3.14
@@ -54,8 +54,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - run: docker run --rm --interactive hadolint/hadolint:v2.14.0 <deploy/Dockerfile

@@ -12,7 +12,7 @@ jobs:
     container: quay.io/pypa/manylinux_2_28_x86_64:2026.12.09-1
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - name: The tag is the version, and the changelog has it
         run: |
           version="${GITHUB_REF_NAME#v}"
@@ -22,7 +22,7 @@ jobs:
       - run: PYTHON=/opt/python/cp311-cp311/bin/python scripts/wheels
         env:
           REPOSITORY_URL: ${{ github.server_url }}/${{ github.repository }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: release
           path: |
@@ -35,7 +35,7 @@ jobs:
       matrix:
         target: [scheduler, worker, worker-cuda]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - &make-room
         name: Make room for torch's CUDA wheels
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /opt/hostedtoolcache/CodeQL
@@ -48,12 +48,25 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - *make-room
       - run: python3 -m venv .venv && .venv/bin/pip install --constraint constraints.txt uv
       - run: scripts/check-gpu-libraries
+  test: # CI may leave out slow tests, but a release runs them all
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0 # the compatibility check needs the history
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - *make-room
+      - run: .ci/run --all
   publish:
-    needs: [build, check-images, check-gpu-libraries]
+    needs: [build, check-images, check-gpu-libraries, test]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     environment: pypi # its reviewers have the last word
@@ -61,7 +74,7 @@ jobs:
       contents: write
       id-token: write # PyPI trusts this workflow, so that there is no token to keep
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           name: release
       - uses: pypa/gh-action-pypi-publish@v1.14.3
@@ -80,7 +93,7 @@ jobs:
       USERNAME: ${{ secrets.REGISTRY_USERNAME }}
       PASSWORD: ${{ secrets.REGISTRY_PASSWORD }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - *make-room
       - run: printenv PASSWORD | docker login "${REGISTRY%%/*}" --username "$USERNAME" --password-stdin
       - run: |
@@ -94,7 +107,7 @@ jobs:
     timeout-minutes: 10
     env: *registry
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: printenv PASSWORD | helm registry login "${REGISTRY%%/*}" --username "$USERNAME" --password-stdin
       - name: Package the chart with this registry as its default
         run: |

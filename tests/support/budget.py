@@ -48,9 +48,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         _report_durations(terminalreporter, Path(config.option.file_durations))
     if left_out := Counter(map(_file, filter(_is_left_out, terminalreporter.stats.get("deselected", ())))):
         touched = selection.priorities(left_out, selection.recent_changes(config.rootpath))
+        waits = selection.commits_until_due(left_out, config.rootpath)
         terminalreporter.section("tests left out at the deadline")
         for file, count in sorted(left_out.items()):
-            terminalreporter.line(f"{count}\t{file}" + (" (touched by recent changes)" if file in touched else ""))
+            note = " (touched by recent changes)" if file in touched else ""
+            terminalreporter.line(f"{count}\t{file}{note if waits[file] else ' (due in this commit)'}")
 
 
 def _report_durations(terminal: pytest.TerminalReporter, path: Path) -> None:

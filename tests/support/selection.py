@@ -1,4 +1,4 @@
-"""The order in which CI runs the files of slow tests: first those that recent changes touch."""
+"""The order in which CI runs the files of slow tests: first a third that rotates with each commit."""
 
 from __future__ import annotations
 
@@ -7,6 +7,12 @@ import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+GROUPS = 3
+"""Every slow test runs at least once in this many consecutive commits."""
+
+RECENT_COMMITS = 20
+"""Older changes give no priority, because after a few dozen commits every test counts as touched."""
+
 TOUCHES = {
     "constraints.txt": "models ops worker gpu",
     "csrc": "ops worker/runtime worker/plans gpu models/detection",
@@ -14,19 +20,20 @@ TOUCHES = {
     "models/ops": "ops models/detection worker/runtime gpu",
     "models _catalog transforms tests/data/zoo tests/support/models": "models worker/plans worker/runtime gpu",
     "worker/plans worker/runtime": "worker gpu cluster",
-    "worker io _media _tracking tests/support/worker": "worker cluster gpu system",
+    "_tracking": "outputs scheduler/outputs worker cluster gpu system",
+    "worker io _media tests/support/worker": "worker cluster gpu system",
     "scheduler tests/support/scheduler": "scheduler cluster system",
     "_values/outcomes": "wire outputs worker/api client scheduler/outputs scheduler/api worker/runtime cluster system",
     "protos v1 inference _wire _values _serving": "client scheduler/api worker/api cluster system",
-    "_cli _runs _terminal _client _compat": "runs cli client cluster docs",
-    "_inputs _storage": "scheduler/manifests runs cluster",
+    "_cli _runs _terminal _client _compat _formats.py": "runs cli client cluster docs",
+    "_inputs _storage": "scheduler/manifests worker/api runs cluster",
     "_outputs": "scheduler/outputs worker/api runs cluster",
     "_model_files": "worker/runtime cluster",
     "_local _launcher.py": "local system docs",
     "_gpu_check tests/support/stand_in": "gpu",
     "benchmarks/harness/slow_server.py tests/support/s3.py tests/support/clouds.py": (
         "storage bench scheduler/manifests scheduler/queue scheduler/outputs outputs cluster local runs docs system "
-        "worker/api"
+        "worker/api cli"
     ),
     "benchmarks": "bench",
     "README.md": "docs",
@@ -49,11 +56,10 @@ def touched_by(path: str) -> list[Path]:
     return mirrors + [Path("tests", name) for name in row.split()]
 
 
-def recent_changes(root: Path) -> list[list[str]]:
-    """The uncommitted paths, then those of each commit since the latest release, the newest first."""
-    release = (root / "tests/compatibility/releases.txt").read_text().split()[-1]
+def recent_changes(root: Path, commit: str = "HEAD") -> list[list[str]]:
+    """The uncommitted paths, then those of each recent commit, the newest first."""
     uncommitted = _git(root, "diff", "--name-only", "--no-renames", "HEAD")
-    log = _git(root, "log", "--name-only", "--no-renames", "--format=%x00", f"{release}..HEAD")
+    log = _git(root, "log", "--name-only", "--no-renames", "--format=%x00", f"-{RECENT_COMMITS}", commit)
     return [paths.strip().splitlines() for paths in (uncommitted + log).split("\0")]
 
 
@@ -68,12 +74,19 @@ def priorities(files: Iterable[str], changes: Sequence[Sequence[str]]) -> dict[s
     return {file: min(found) for file, found in matches.items() if found}
 
 
-def ordered(files: Iterable[str], root: Path) -> list[str]:
-    """Test files by priority. The commit's hash breaks ties, so each commit reaches other untouched files."""
-    commit = _git(root, "rev-parse", "HEAD")
-    shuffled = sorted(files, key=lambda file: hashlib.sha256((commit + file).encode()).digest())
-    touched = priorities(shuffled, recent_changes(root))
-    return sorted(touched, key=touched.get) + [file for file in shuffled if file not in touched]
+def commits_until_due(files: Iterable[str], root: Path, commit: str = "HEAD") -> dict[str, int]:
+    """For each test file, the number of commits until it is its group's turn. A file's name decides its group."""
+    number = int(_git(root, "rev-list", "--count", "--first-parent", commit))
+    return {file: (int(hashlib.sha256(file.encode()).hexdigest(), 16) - number) % GROUPS for file in files}
+
+
+def ordered(files: Iterable[str], root: Path, commit: str = "HEAD") -> list[str]:
+    """Test files by priority: the group that is due, then other touched files, then those that have waited longest."""
+    waits = commits_until_due(files, root, commit)
+    touched = priorities(waits, recent_changes(root, commit))
+    return sorted(
+        waits, key=lambda file: (waits[file] > 0, file not in touched, touched.get(file, ()), waits[file], file)
+    )
 
 
 def _git(root: Path, *arguments: str) -> str:

@@ -1,13 +1,16 @@
-"""CI runs the tests of recent changes first, keeps its deadline, and stops at a failure."""
+"""CI runs every slow test within three commits, keeps its deadline, and stops at a failure."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import time
+from collections import Counter
+from itertools import chain
 from pathlib import Path
 
 import pytest
+import yaml
 from tests.support import budget, selection, tiers
 from tests.support.forked import PYTHON
 from tests.support.tools import tool
@@ -24,10 +27,6 @@ def commit(root: Path, files: dict[str, str]) -> str:
     for arguments in ("init -q", "add .", "commit -qm change"):
         subprocess.run([*git, *arguments.split()], check=True)
     return subprocess.check_output([*git, "rev-parse", "HEAD"], text=True)
-
-
-def release(root: Path, files: dict[str, str]) -> None:
-    commit(root, {"tests/compatibility/releases.txt": commit(root, files)})
 
 
 def run_pytest(root: Path, *options: str) -> str:
@@ -75,19 +74,26 @@ def test_the_slow_server_touches_the_tests_that_import_it() -> None:
     assert list(selection.priorities(importers, [["benchmarks/harness/slow_server.py"]])) == importers
 
 
-def test_changes_since_the_release_come_first_and_the_rest_rotates(tmp_path: Path) -> None:
-    files = [f"tests/p{index}/test_it.py" for index in range(30)]
-    release(tmp_path, {"p0/code.py": "", "p3/code.py": ""})
-    commit(tmp_path, {"p1/code.py": ""})
-    commit(tmp_path, {"p2/code.py": ""})
-    (tmp_path / "p3/code.py").write_text("uncommitted")
-    assert list(selection.priorities(files, selection.recent_changes(tmp_path))) == files[1:4]
-    before = selection.ordered(files, tmp_path)
-    assert before == selection.ordered(reversed(files), tmp_path)
-    commit(tmp_path, {})
-    after = selection.ordered(files, tmp_path)
-    assert before[:3] == after[:3] == [files[3], files[2], files[1]]
-    assert before != after and sorted(after) == sorted(files)
+def test_a_third_of_the_files_comes_first_and_then_recent_changes(tmp_path: Path) -> None:
+    files, firsts = [f"tests/p{index}/test_it.py" for index in range(30)], []
+    for number in range(5):
+        commit(tmp_path, {"p0/code.py": str(number), f"p{number + 1}/code.py": ""})
+        order, waits = selection.ordered(files, tmp_path), selection.commits_until_due(files, tmp_path)
+        assert order == selection.ordered(reversed(files), tmp_path)
+        due = [file for file in files if not waits[file]]
+        touched = [file for file in (files[0], *files[number + 1 : 0 : -1]) if waits[file]]
+        assert set(order[: len(due)]) == set(due) and set(order[len(due) : len(due) + len(touched)]) == set(touched)
+        firsts.append(due)
+    assert all(sorted(chain(*firsts[start : start + 3])) == sorted(files) for start in range(3))
+
+
+def test_no_group_has_much_more_than_a_third_of_the_files() -> None:
+    assert max(Counter(selection.commits_until_due(FILES, ROOT).values()).values()) < 0.4 * len(FILES)
+
+
+def test_a_release_is_published_only_after_all_tests() -> None:
+    jobs = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]
+    assert {"run": ".ci/run --all"} in jobs["test"]["steps"] and "test" in jobs["publish"]["needs"]
 
 
 RECORDING = """
@@ -101,9 +107,10 @@ def test_it(case, worker_id):
 
 @pytest.mark.slow
 def test_processes_take_whole_files_in_order(tmp_path: Path) -> None:
-    release(tmp_path, {"README.md": ""})
-    for index in reversed(range(6)):
-        commit(tmp_path, {f"tests/test_{9 - index}.py": RECORDING.format(index=index)})
+    files = [f"tests/test_{number}.py" for number in range(6)]
+    commit(tmp_path, dict.fromkeys(files, ""))
+    for index, file in enumerate(selection.ordered(files, tmp_path)):  # changing them all keeps their order
+        (tmp_path / file).write_text(RECORDING.format(index=index))
     assert "33 passed" in run_pytest(tmp_path, "-n2", "--dist=worksteal", f"--deadline={time.time() + 3600}")
     first, second = sorted(list(log.read_text()) for log in tmp_path.glob("gw?"))
     assert (first[0], second[0]) == ("0", "1")
@@ -124,14 +131,18 @@ def test_late(server): assert False
 
 @pytest.mark.slow
 def test_no_test_starts_after_the_deadline(tmp_path: Path) -> None:
-    release(tmp_path, {"tests/test_a.py": "def test_late(): assert False"})
-    commit(tmp_path, {"tests/test_b.py": EXPIRING})
+    files = ["tests/test_a.py", "tests/test_b.py"]
+    commit(tmp_path, dict.fromkeys(files, ""))
+    first, second = selection.ordered(files, tmp_path)
+    (tmp_path / first).write_text(EXPIRING)
+    (tmp_path / second).write_text("def test_late(): assert False")
     output = run_pytest(tmp_path, "-n1", f"--deadline={time.time() + 3600}", "--file-durations=seconds.tsv")
     assert "1 passed, 2 deselected" in output
-    assert "1\ttests/test_a.py\n1\ttests/test_b.py (touched by recent changes)\n" in output
+    for file, wait in selection.commits_until_due(files, tmp_path).items():
+        assert f"1\t{file} ({'touched by recent changes' if wait else 'due in this commit'})\n" in output
     assert (tmp_path / "stopped").exists()
     rows = map(str.split, (tmp_path / "seconds.tsv").read_text().splitlines())
-    assert {file: float(seconds) for seconds, file in rows}["tests/test_b.py"] >= 0.2
+    assert {file: float(seconds) for seconds, file in rows}[first] >= 0.2
 
 
 SLEEPING = """

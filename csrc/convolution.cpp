@@ -259,6 +259,15 @@ bool is_valid_call(const Params& p) {
            p.batch >= 0 && side > 0 && side + 2 * p.padding > p.dilation * (p.kernel_size - 1);
 }
 
+// Returns whether `first` is a 1x1 convolution whose result is the input of the depthwise convolution
+// `second`.
+bool is_valid_expansion(const Params& first, const Params& second) {
+    if (!is_valid_call(first) || !is_valid_call(second) || first.residual || second.residual) return false;
+    return first.kernel_size == 1 && first.stride == 1 && !first.padding && first.groups == 1 &&
+           second.groups > 1 && first.out_channels == second.in_channels && first.batch == second.batch &&
+           first.height == second.height && first.width == second.width;
+}
+
 void convolve(const Call& call, int64_t threads) {
     const Params& p = call.p;
     const auto split = [&](auto method, int64_t count, int64_t least) {
@@ -316,6 +325,22 @@ int32_t zoofleet_conv(const zoofleet_conv_params* params, const float* input, co
     if (params->batch && !params->residual != !residual) return ZOOFLEET_INVALID_ARGUMENT;
     return zoofleet::guarded([&]() -> int32_t {
         zoofleet::conv::convolve({*params, input, packed, residual, output}, threads);
+        return ZOOFLEET_OK;
+    });
+}
+
+int32_t zoofleet_conv_expanded(const zoofleet_conv_step* expansion, const zoofleet_conv_step* depthwise,
+                               int32_t threads) {
+    using namespace zoofleet::conv;
+    const Params& p = depthwise->params;
+    if (!is_valid_expansion(expansion->params, p)) return ZOOFLEET_INVALID_ARGUMENT;
+    return zoofleet::guarded([&]() -> int32_t {
+        const Call first{expansion->params, expansion->input, expansion->packed, nullptr, nullptr};
+        const Call second{p, nullptr, depthwise->packed, nullptr, depthwise->output};
+        const int64_t rows = p.batch * output_side(p, p.height);
+        zoofleet::parallel_for(std::min<int64_t>(threads, rows / 32), rows, [&](int64_t begin, int64_t end) {
+            if (begin < end) expanded_depthwise(first, second, begin, end);
+        });
         return ZOOFLEET_OK;
     });
 }

@@ -322,6 +322,10 @@ void pointwise(const Call& call, int64_t begin, int64_t end);
 // through all images of the batch.
 void depthwise(const Call& call, int64_t first_row, int64_t end_row);
 
+// Like `depthwise`, but the input is the result of the 1x1 convolution `expansion`, which is never stored
+// whole. `expansion.output` and `call.input` are not used.
+void expanded_depthwise(const Call& expansion, const Call& call, int64_t first_row, int64_t end_row);
+
 }  // namespace zoofleet::conv
 
 #endif  // ZOOFLEET_CONVOLUTION_H_

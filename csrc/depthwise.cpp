@@ -104,8 +104,57 @@ struct DepthwiseRow {
     }
 };
 
-template <int kSize, int kStride>
-void convolve_rows(const Call& call, int64_t first_row, int64_t end_row) {
+// The input of a depthwise convolution that is stored whole. Pixels are numbered in row-major order over
+// (image, row, column).
+struct StoredInput {
+    const Call& call;
+
+    // Writes pointers to the `count` pixels that start at pixel `first` to `pixels`.
+    void locate(int64_t first, int64_t count, const float** pixels) const {
+        for (int64_t x = 0; x < count; ++x) pixels[x] = call.input + (first + x) * call.p.input_pitch;
+    }
+};
+
+// The input of a depthwise convolution that a 1x1 convolution computes on demand. Only the rows under the
+// filter are kept, in a ring buffer that fits in the cache.
+class ExpandedInput {
+  public:
+    // `p` describes the depthwise convolution, and `first_row` is the first output row that it will compute.
+    ExpandedInput(const Call& expansion, const Params& p, int64_t first_row)
+        : expansion_(expansion),
+          capacity_(round_up((p.dilation * (p.kernel_size - 1) + 1) * p.width, kStep) + kStep),
+          ring_(allocate(capacity_ * expansion.p.output_pitch)) {
+        const int64_t height = output_side(p, p.height);
+        const int64_t top = std::clamp<int64_t>(first_row % height * p.stride - p.padding, 0, p.height);
+        next_ = (first_row / height * p.height + top) * p.width / kStep * kStep;
+    }
+
+    // Like `StoredInput::locate`. The pointers stay valid until the filter has moved past their row.
+    void locate(int64_t first, int64_t count, const float** pixels) {
+        const Params& p = expansion_.p;
+        for (; next_ < first + count; next_ += kStep) {
+            const Call step{p, expansion_.input + next_ * p.input_pitch, expansion_.packed, nullptr,
+                            ring_.get() + next_ % capacity_ * p.output_pitch};
+            pointwise(step, 0, std::min(kStep, p.batch * p.height * p.width - next_));
+        }
+        for (int64_t x = 0, slot = first % capacity_; x < count; ++x) {
+            pixels[x] = ring_.get() + slot * p.output_pitch;
+            if (++slot == capacity_) slot = 0;
+        }
+    }
+
+  private:
+    // Number of pixels computed at once. A multiple of `kRows` keeps `pointwise` on its fast path.
+    static constexpr int64_t kStep = 8 * kRows;
+
+    const Call& expansion_;
+    const int64_t capacity_;  // in pixels; pixel i is stored in slot i % capacity_
+    const std::unique_ptr<float[], AlignedDelete> ring_;
+    int64_t next_;  // the first pixel that has not been computed
+};
+
+template <int kSize, int kStride, typename Input>
+void convolve_rows(const Call& call, Input& input, int64_t first_row, int64_t end_row) {
     const Params& p = call.p;
     const int64_t height = output_side(p, p.height), width = output_side(p, p.width),
                   channels = p.in_channels;
@@ -116,28 +165,38 @@ void convolve_rows(const Call& call, int64_t first_row, int64_t end_row) {
     for (int64_t row = first_row; row < end_row; ++row) {
         for (int64_t i = 0; i < p.kernel_size; ++i) {
             const int64_t y = row % height * p.stride - p.padding + i * p.dilation;
-            const bool inside = y >= 0 && y < p.height;
-            const float* line =
-                inside ? call.input + (row / height * p.height + y) * p.width * p.input_pitch : zeros.data();
-            const int64_t step = inside ? p.input_pitch : 0;
-            for (int64_t x = 0; x < p.width; ++x) columns[i * pitch + p.padding + x] = line + x * step;
+            const float** const pixels = &columns[i * pitch + p.padding];
+            if (y >= 0 && y < p.height) {
+                input.locate((row / height * p.height + y) * p.width, p.width, pixels);
+            } else {
+                std::fill_n(pixels, p.width, zeros.data());
+            }
         }
         run(p.lanes, DepthwiseRow<kSize, kStride>{p, columns.data(), pitch, width, call.packed, bias,
                                                   call.target(row * width)});
     }
 }
 
+template <typename Input>
+void convolve(const Call& call, Input input, int64_t first_row, int64_t end_row) {
+    const Params& p = call.p;
+    auto method = convolve_rows<0, 0, Input>;
+    if (p.dilation == 1 && p.stride <= 2 && p.kernel_size == 3) {
+        method = p.stride == 1 ? convolve_rows<3, 1, Input> : convolve_rows<3, 2, Input>;
+    } else if (p.dilation == 1 && p.stride <= 2 && p.kernel_size == 5) {
+        method = p.stride == 1 ? convolve_rows<5, 1, Input> : convolve_rows<5, 2, Input>;
+    }
+    method(call, input, first_row, end_row);
+}
+
 }  // namespace
 
 void depthwise(const Call& call, int64_t first_row, int64_t end_row) {
-    const Params& p = call.p;
-    auto method = convolve_rows<0, 0>;
-    if (p.dilation == 1 && p.stride <= 2 && p.kernel_size == 3) {
-        method = p.stride == 1 ? convolve_rows<3, 1> : convolve_rows<3, 2>;
-    } else if (p.dilation == 1 && p.stride <= 2 && p.kernel_size == 5) {
-        method = p.stride == 1 ? convolve_rows<5, 1> : convolve_rows<5, 2>;
-    }
-    method(call, first_row, end_row);
+    convolve(call, StoredInput{call}, first_row, end_row);
+}
+
+void expanded_depthwise(const Call& expansion, const Call& call, int64_t first_row, int64_t end_row) {
+    convolve(call, ExpandedInput(expansion, call.p, first_row), first_row, end_row);
 }
 
 }  // namespace zoofleet::conv

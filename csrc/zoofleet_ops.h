@@ -20,7 +20,7 @@
 // The ABI version. Increment it whenever the signature or behavior of a function in this header changes, so
 // that the Python loader rejects an outdated library instead of calling it with the wrong arguments. Adding a
 // function needs no increment, because the loader also rejects a library that lacks one.
-#define ZOOFLEET_OPS_ABI 13
+#define ZOOFLEET_OPS_ABI 14
 
 #ifdef __CUDACC_RTC__
 #define ZOOFLEET_API
@@ -271,6 +271,13 @@ ZOOFLEET_API int32_t zoofleet_conv_pack(const zoofleet_conv_params* params, cons
 ZOOFLEET_API int32_t zoofleet_conv(const zoofleet_conv_params* params, const float* input,
                                    const float* packed, const float* residual, int32_t threads,
                                    float* output);
+
+// Runs a 1x1 convolution and then a depthwise convolution of its result, as in a MobileNet block. The result
+// equals that of two calls of `zoofleet_conv`, but the large intermediate tensor stays in the cache, a few
+// rows at a time. `expansion->output` and `depthwise->input` are not used, and neither step may have a
+// residual.
+ZOOFLEET_API int32_t zoofleet_conv_expanded(const zoofleet_conv_step* expansion,
+                                            const zoofleet_conv_step* depthwise, int32_t threads);
 
 // Runs `count` convolutions in order, and stops at the first failure. This lets a Python caller release the
 // GIL once instead of once per layer.

@@ -62,6 +62,7 @@ SIGNATURES: Final = {
     "zoofleet_conv_packed_size": (c_int64, (_PARAMS,)),
     "zoofleet_conv_pack": (c_int32, (_PARAMS, c_void_p, c_void_p, c_void_p)),
     "zoofleet_conv": (c_int32, (_PARAMS, c_void_p, c_void_p, c_void_p, c_int32, c_void_p)),
+    "zoofleet_conv_expanded": (c_int32, (ctypes.POINTER(ConvStep), ctypes.POINTER(ConvStep), c_int32)),
     "zoofleet_conv_steps": (c_int32, (ctypes.POINTER(ConvStep), c_int64, c_int32)),
     "zoofleet_max_pool": (c_int32, (_PARAMS, c_void_p, c_void_p)),
 }

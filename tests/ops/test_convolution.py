@@ -10,7 +10,15 @@ from torch.nn import functional
 
 from zoofleet._conv_abi import can_pool
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.models.ops._convolution import Activation, Geometry, add_conv2d_, conv2d, pack_weights
+from zoofleet.models.ops._convolution import (
+    Activation,
+    Geometry,
+    Layer,
+    add_conv2d_,
+    conv2d,
+    expanded_conv2d,
+    pack_weights,
+)
 
 ACTIVATIONS = {
     Activation.IDENTITY: lambda x: x,
@@ -97,6 +105,39 @@ def test_equals_torch_on_sums_that_are_split(shape, lanes):
     torch.testing.assert_close(*both_results(*tensors, geometry, Activation.RELU, add=True), rtol=0, atol=3e-4)
 
 
+def random_layer(geometry, rng):
+    _, weight, bias = random_tensors(geometry, rng)
+    return Layer(pack_weights(weight, bias, geometry), geometry, rng.choice(list(Activation)))
+
+
+@every_width
+def test_an_expanded_convolution_equals_its_two_steps_bit_for_bit(lanes, monkeypatch):
+    rng = random.Random(lanes)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: rng.randint(1, 4))
+    for _ in range(80):
+        depthwise = random_layer(random_geometry("depthwise", lanes, rng), rng)
+        geometry = Geometry(rng.choice([1, 7, 16]), depthwise.geometry.in_channels, 1, lanes=lanes)
+        expansion = random_layer(geometry, rng)
+        images = torch.randn(rng.randint(0, 3), geometry.in_channels, rng.choice([13, 70]), rng.choice([13, 14, 51]))
+        expected = conv2d(conv2d(images, *expansion), *depthwise)
+        assert torch.equal(expanded_conv2d(images, expansion, depthwise), expected), depthwise.geometry
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (Geometry(4, 8, 3, padding=1), Geometry(8, 8, 3, groups=8)),
+        (Geometry(4, 8, 1, stride=2), Geometry(8, 8, 3, groups=8)),
+        (Geometry(4, 8, 1), Geometry(8, 8, 3)),
+        (Geometry(4, 8, 1), Geometry(9, 9, 3, groups=9)),
+    ],
+)
+def test_other_pairs_are_no_expanded_convolution(first, second):
+    layers = (random_layer(geometry, random.Random(0)) for geometry in (first, second))
+    with pytest.raises(InvalidArgumentError):
+        expanded_conv2d(torch.ones(1, 4, 9, 9), *layers)
+
+
 @every_width
 @pytest.mark.parametrize("method", METHODS)
 def test_equals_torch_on_nan_and_infinity(method, lanes):
@@ -133,8 +174,8 @@ def test_sanitizers_find_nothing(tmp_path):
     """Also with the random ONNX graphs, which read and write slices of wider tensors."""
     graphs = str(emulated.ROOT / "tests/worker/runtime/test_onnx_kernels.py")
     sources = "convolution.cpp depthwise.cpp matrix_product.cpp max_pool.cpp pointwise.cpp winograd.cpp"
-    selected = __file__, graphs, "-k", "equals_torch or random_graphs_equal or max_pool"
-    emulated.assert_pass_sanitized(tmp_path, sources, 75, *selected)
+    selected = __file__, graphs, "-k", "equals_torch or two_steps or random_graphs_equal or max_pool"
+    emulated.assert_pass_sanitized(tmp_path, sources, 78, *selected)
 
 
 @pytest.mark.parametrize(("channels", "stride", "groups"), [(31, 2, 1), (32, 2, 1), (3, 1, 1), (8, 2, 8)])

@@ -73,6 +73,15 @@ def test_other_classifiers_keep_their_embeddings(build, blocks, left):
     assert (layers["_Residual"], layers["Conv2d"]) == (blocks, left)
 
 
+@pytest.mark.parametrize(("name", "count"), [("mobilenet_v2", 16), ("mobilenet_v3_large", 14)])
+def test_the_expansions_of_mobilenets_are_fused_unless_a_hook_reads_them(name, count):
+    model = get_model(name)
+    assert fused(model)["_ExpandedDepthwise"] == count
+    for block in model.features[2:4]:  # without and with a shortcut
+        next(block.children())[0].register_forward_hook(lambda *_: None)
+    assert fused(model)["_ExpandedDepthwise"] == count - 2
+
+
 @pytest.mark.parametrize("name", ["bn1", "relu", "maxpool", "layer1"])
 def test_returned_layers_are_not_fused_away(name):
     network = resnet()

@@ -7,7 +7,7 @@ embedding, are left unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, TypeGuard
 
@@ -23,8 +23,11 @@ from zoofleet.models.ops._convolution import (
     LANES,
     Activation,
     Geometry,
+    Layer,
     add_conv2d_,
     conv2d,
+    expanded_conv2d,
+    is_expansion,
     is_supported,
     pack_weights,
 )
@@ -44,6 +47,8 @@ _ACTIVATIONS: Final[Mapping[type[nn.Module], Activation]] = {
     nn.ReLU6: Activation.RELU6,
     nn.Hardswish: Activation.HARDSWISH,
 }
+
+_INVERTED_RESIDUALS: Final = (mobilenetv2.InvertedResidual, mobilenetv3.InvertedResidual)
 
 
 class WinogradEngine(Engine):
@@ -93,6 +98,20 @@ class _Convolution(nn.Module):
         return total
 
 
+class _ExpandedDepthwise(nn.Module):
+    """A 1x1 convolution and the depthwise convolution after it. The tensor between them is a block's largest."""
+
+    def __init__(self, expansion: _Convolution, depthwise: _Convolution) -> None:
+        super().__init__()
+        self.expansion, self.depthwise = expansion, depthwise
+
+    def forward(self, images: Tensor) -> Tensor:
+        first, second = (
+            Layer(conv.packed, conv.geometry, conv.activation) for conv in (self.expansion, self.depthwise)
+        )
+        return expanded_conv2d(images, first, second)
+
+
 class _Residual(nn.Module):
     """A residual block whose last convolution adds to the shortcut in place.
 
@@ -102,10 +121,8 @@ class _Residual(nn.Module):
 
     def __init__(self, body: list[nn.Module], last: _Convolution, shortcut: _Convolution | None) -> None:
         super().__init__()
-        self.body, self.last, self.shortcut = nn.Sequential(*body), last, shortcut
+        self.body, self.last, self.shortcut = _fused_sequence(body), last, shortcut
         self.owns_input = False
-        _rewrite(self.body)
-        self.body = nn.Sequential(*(layer for layer in self.body if not _is_identity(layer)))
 
     def forward(self, x: Tensor) -> Tensor:
         hidden = self.body(x)
@@ -163,6 +180,11 @@ def _rewrite(parent: nn.Module) -> None:
         elif (block := _fused_block(child)) is not None:
             block.owns_input = previous is not None
             setattr(parent, name, previous := block)
+        elif (
+            type(child) in _INVERTED_RESIDUALS and not child.use_shortcut and not any(map(_has_hooks, child.modules()))
+        ):
+            setattr(parent, name, layers := _fused_sequence(_flattened(*child.children())))
+            previous = layers if _ends_in_convolution(layers) else None
         elif previous is not None and type(child) is SqueezeExcitation and not any(map(_has_hooks, child.modules())):
             setattr(parent, name, previous := _Excitation(child))
         else:
@@ -176,8 +198,7 @@ def _rewrite(parent: nn.Module) -> None:
 
 def _ends_in_convolution(module: nn.Module) -> bool:
     """Return whether a rewritten module returns a new tensor from one of the kernels, which no hook sees."""
-    is_block = type(module) in (mobilenetv2.InvertedResidual, mobilenetv3.InvertedResidual)
-    layers = list(_flattened(*module.children()) if is_block else _flattened(module))
+    layers = list(_flattened(module))
     return bool(layers) and isinstance(layers[-1], _Convolution) and not any(map(_has_hooks, module.modules()))
 
 
@@ -199,7 +220,7 @@ def _fused_block(block: nn.Module) -> _Residual | None:
         if isinstance(block, Bottleneck):
             layers += [block.relu, block.conv3, block.bn3]
         shortcut, activation = block.downsample, block.relu
-    elif type(block) in (mobilenetv2.InvertedResidual, mobilenetv3.InvertedResidual) and block.use_shortcut:
+    elif type(block) in _INVERTED_RESIDUALS and block.use_shortcut:
         layers, activation = list(block.children()), nn.Identity()
     else:
         return None
@@ -213,6 +234,19 @@ def _fused_block(block: nn.Module) -> _Residual | None:
     if not fused.absorb(activation):
         return None
     return _Residual(body, fused, next((_Convolution(conv) for conv in projection if _is_replaceable(conv)), None))
+
+
+def _fused_sequence(layers: Iterable[nn.Module]) -> nn.Sequential:
+    """Rewrite a block's layers, each of which feeds only the next one."""
+    sequence = nn.Sequential(*layers)
+    _rewrite(sequence)
+    fused = list(_flattened(sequence))
+    match fused:
+        case [_Convolution() as first, _Convolution() as second, *rest] if is_expansion(
+            first.geometry, second.geometry
+        ):
+            fused = [_ExpandedDepthwise(first, second), *rest]
+    return nn.Sequential(*fused)
 
 
 def _fused_pyramid(pyramid: FeaturePyramidNetwork) -> _Pyramid | None:

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
 from zoofleet._inputs.file_views import inspect
-from zoofleet._inputs.formats import is_listing
+from zoofleet._inputs.formats import is_listing, is_tar
+from zoofleet._media.discovery import FileKind, kind_of
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import AlreadyExistsError, InvalidArgumentError, RepeatedJobError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
@@ -30,8 +32,18 @@ _MAX_KEY_CHARACTERS: Final = 256
 _COMPARED_FILES: Final = 10_000
 """Maximum files of a folder or glob in a signature. Every job with a key lists them before it is accepted."""
 
+_COMPARED_WEB_BYTES: Final = 64 << 20
+"""Maximum size of a list on a web server in a signature. Such a file has no version, so its content is hashed."""
+
 _SECONDS: Final = 5.0
-"""Timeout in seconds for listing those files, and for reading `manifest.json`."""
+"""Timeout in seconds for reading the input of a signature, and for reading `manifest.json`."""
+
+_COUNTING_SECONDS: Final = 120.0
+"""Timeout in seconds for counting the images of a larger folder. Only a repeated request waits for that."""
+
+_REMEDY: Final = (
+    "choose an empty folder, with --skip-done to leave those out, or use --output-format delta, which reruns update"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +52,11 @@ class Signature:
 
     Attributes:
         digits: the hexadecimal digits with which the ids of their jobs end.
-        covers_input: whether any change of the manifest changes the signature.
+        large_folder: the manifest's URI if it has more files than the signature covers, or else empty.
     """
 
     digits: str
-    covers_input: bool
+    large_folder: str
 
     def signed(self, job_id: str) -> str:
         """Return a random job id with its end replaced by this signature."""
@@ -66,31 +78,52 @@ async def signature_of(key: str, job: jobs_pb2.Job, manifest_uri: str, config: S
     contents.CopyFrom(job)
     for name in ("deadline", "priority", "ttl", "max_item_retries", "pool", "warnings"):  # they change no result
         contents.ClearField(name)
-    versions, covers_input = list[str](), True
+    uri, versions = "", list[str]()
     if manifest_uri:
         storage = Storage.for_inputs(config).of(job.tenant)
         try:
             async with asyncio.timeout(_SECONDS):
                 uri = await with_final_slash(storage, manifest_uri)
-                versions, covers_input = await read_within_budget(
-                    config, job.tenant, lambda: _versions(storage, uri, job.output.uri)
-                )
+                versions = await read_within_budget(config, job.tenant, lambda: _versions(storage, uri, job.output.uri))
         except (TimeoutError, ZoofleetError):  # `check_manifest` or the job reports the error
             return None
     text = ascii((key, manifest_uri, versions, contents.SerializeToString(deterministic=True)))
-    return Signature(hashlib.sha256(text.encode()).hexdigest()[:_DIGITS], covers_input)
+    return Signature(
+        hashlib.sha256(text.encode()).hexdigest()[:_DIGITS], uri if len(versions) == _COMPARED_FILES else ""
+    )
 
 
-def _versions(storage: Storage, uri: str, output_uri: str) -> tuple[list[str], bool]:
-    """Return the names and versions of a manifest's files, and whether any change would show in them. This blocks."""
-    if is_brace_pattern(uri) or storage.is_web(uri):
-        return [], False
-    files = (each for each in storage.list(uri) if not each.startswith(f"{output_uri}/")) if is_listing(uri) else [uri]
-    versions = [
+def _versions(storage: Storage, uri: str, output_uri: str) -> list[str]:
+    """Return the names and versions of a manifest's first files. This blocks."""
+    if is_brace_pattern(uri) or (storage.is_web(uri) and is_tar(uri)):  # the URI itself names the shards
+        return []
+    if storage.is_web(uri):
+        return [hashlib.sha256(storage.read(uri, _COMPARED_WEB_BYTES)).hexdigest()]
+    files = _files(storage, uri, output_uri) if is_listing(uri) else [uri]
+    return [
         f"{each} {getattr(each, 'version', '') or inspect(storage, each).version}"
         for each in islice(files, _COMPARED_FILES)
     ]
-    return versions, len(versions) < _COMPARED_FILES
+
+
+def _files(storage: Storage, uri: str, output_uri: str) -> Iterator[str]:
+    return (each for each in storage.list(uri) if not each.startswith(f"{output_uri}/"))
+
+
+async def _image_count(uri: str, job: jobs_pb2.Job, config: SchedulerConfig) -> int | None:
+    """Return the number of images in a folder or glob, or None if it cannot be listed in time."""
+    files = _files(Storage.for_inputs(config).of(job.tenant), uri, job.output.uri)
+
+    def next_kinds() -> list[FileKind | None]:
+        return [kind_of(each) for each in islice(files, _COMPARED_FILES)]
+
+    count = 0
+    with suppress(TimeoutError, ZoofleetError):
+        async with asyncio.timeout(_COUNTING_SECONDS):
+            while kinds := await read_within_budget(config, job.tenant, next_kinds):
+                count += kinds.count(FileKind.IMAGE)
+            return count
+    return None
 
 
 async def as_repeat(
@@ -98,28 +131,33 @@ async def as_repeat(
 ) -> AlreadyExistsError:
     """Return a RepeatedJobError if the job that has taken the output folder has this signature, or else `error`.
 
-    That job must still be writing to the folder, or must have succeeded.
+    That job must still be writing to the folder, or must have succeeded. If the signature covers only the first files
+    of the input, the output must also have one result per image and task, so that added files are not missed.
     """
     if signature is None:
         return error
-    unchecked = "" if signature.covers_input else "; its manifest was not fully checked for changes"
     if error.resource.endswith(signature.digits):
-        return RepeatedJobError(f"the same request is still running as {error.resource}{unchecked}", error.resource)
-    folder = Folder(Storage(config.output_prefixes).of(job.tenant), job.output.uri)
+        return RepeatedJobError(f"the same request is still running as {error.resource}", error.resource)
+    folder, manifest = Folder(Storage(config.output_prefixes).of(job.tenant), job.output.uri), None
     with suppress(TimeoutError, ZoofleetError):
         async with asyncio.timeout(_SECONDS):
-            manifest = await read_within_budget(config, job.tenant, folder.manifest) or {}
-        name = str(manifest.get("job"))
-        if name.endswith(signature.digits) and manifest.get("state") != "SUCCEEDED":
+            manifest = await read_within_budget(config, job.tenant, folder.manifest)
+    if not manifest or not (name := str(manifest.get("job"))).endswith(signature.digits):
+        return error
+    output, result_count = repr(job.output.uri[:200]), manifest.get("result_count", 0)
+    if manifest.get("state") != "SUCCEEDED":
+        return AlreadyExistsError(f"the same request ended early as {name}, and {output} has its results; {_REMEDY}")
+    if signature.large_folder:
+        image_count = await _image_count(signature.large_folder, job, config)
+        if image_count is None or image_count * len(job.tasks) != result_count:
+            found = "could not be counted in time" if image_count is None else f"has {image_count:,} images"
             return AlreadyExistsError(
-                f"the same request ended early as {name}, and {job.output.uri[:200]!r} has its results; choose an "
-                "empty folder, with --skip-done to leave those out, or use --output-format delta, which reruns update"
+                f"{output} has {result_count:,} results of the same request, {name}, but its input {found} and may "
+                f"have changed; {_REMEDY}"
             )
-        if name.endswith(signature.digits):
-            return RepeatedJobError(
-                f"{job.output.uri[:200]!r} already has the output of the same request, {name}{unchecked}",
-                name,
-                result_count=manifest.get("result_count", 0),
-                error_count=manifest.get("error_count", 0),
-            )
-    return error
+    return RepeatedJobError(
+        f"{output} already has the output of the same request, {name}",
+        name,
+        result_count=result_count,
+        error_count=manifest.get("error_count", 0),
+    )

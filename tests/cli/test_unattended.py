@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 from tests.support.client.cli import zoofleet
 from tests.support.docs import read
+from tests.support.file_site import file_site
 from tests.support.forked import PYTHON
 from tests.support.range_cluster import CLASSIFIER, RangeCluster, image
 from tests.support.s3 import s3  # noqa: F401 - a fixture
@@ -26,7 +27,13 @@ TOLERANT = ("--max-error-share", "0.3")
 
 
 @pytest.fixture(scope="module")
-def cluster(redis_installed, s3, tmp_path_factory):  # noqa: F811
+def site():
+    with file_site() as site:
+        yield site
+
+
+@pytest.fixture(scope="module")
+def cluster(redis_installed, s3, site, tmp_path_factory):  # noqa: F811
     home = tmp_path_factory.mktemp("unattended")
     for name, broken_count in (("good", 0), ("few", 1), ("many", 3)):
         (home / name).mkdir()
@@ -36,6 +43,7 @@ def cluster(redis_installed, s3, tmp_path_factory):  # noqa: F811
     (home / "empty.csv").write_text("uri\n")
     (home / "file").touch()
     with RedisServer(home / "redis") as server, closing(RangeCluster(server.url, home, "s3://bucket/")) as cluster:
+        cluster.prefixes += ["--uri-prefix", f"{site.url}/"]
         cluster.start_schedulers(1)
         cluster.start_worker("a")
         yield cluster
@@ -125,8 +133,8 @@ def test_without_the_option_the_exit_codes_are_those_of_earlier_releases(cluster
             assert ("add --detailed-exit-codes" in errors) == ("within" in name)
 
 
-@pytest.mark.parametrize("route", ["upload", "list", "prefix"])
-def test_a_repeated_command_runs_nothing_unless_it_has_changed(cluster, route):
+@pytest.mark.parametrize("route", ["upload", "list", "prefix", "web"])
+def test_a_repeated_command_runs_nothing_unless_it_has_changed(cluster, site, route):
     home, address, storage = cluster.folder / route, cluster.addresses[0], Storage(["s3://bucket/"])
     home.mkdir()
 
@@ -135,11 +143,17 @@ def test_a_repeated_command_runs_nothing_unless_it_has_changed(cluster, route):
         storage.write(f"s3://bucket/{route}/{number}.png", data)
         names = "".join(f"{route}/{each}.png\n" for each in range(number + 1))
         storage.write(f"s3://bucket/{route}.txt", names.encode())
+        site.files |= {f"/{route}/{number}.png": data, f"/{route}.txt": names.encode()}
 
     for number in range(4):
         add(number, image(number) if number else b"no image")
-    source = {"upload": home, "list": f"s3://bucket/{route}.txt", "prefix": f"s3://bucket/{route}/"}[route]
-    command = [source, "--out", f"s3://bucket/out-{route}", "--output-format", "parquet", *TOLERANT]
+    source = {
+        "upload": [home],
+        "list": ["s3://bucket/list.txt"],
+        "prefix": ["s3://bucket/prefix/"],
+        "web": ["--manifest", f"{site.url}/web.txt"],
+    }[route]
+    command = [*source, "--out", f"s3://bucket/out-{route}", "--output-format", "parquet", *TOLERANT]
     code, first, errors = submit(address, *command)
     assert code == 0 and f"s3://bucket/out-{route}/part-*.parquet" in errors
     with Client(address) as client:
@@ -159,6 +173,21 @@ def test_a_repeated_command_runs_nothing_unless_it_has_changed(cluster, route):
     assert is_refused("--top-k", "2")
     add(4, image(4))
     assert is_refused()
+
+
+def test_a_file_added_after_the_compared_ones_is_not_taken_for_done(cluster):
+    (home := cluster.folder / "large").mkdir()
+    (home / "notes.txt").write_text("no image")
+    for number in range(10_001):
+        (home / f"{number:05}.png").hardlink_to(cluster.folder / "good/0.png")
+    command = ["--manifest", home, "--out", "s3://bucket/large", "--output-format", "parquet"]
+    for is_repeat in (False, True):
+        code, outcome, _ = submit(cluster.addresses[0], *command)
+        assert (code, outcome["repeated"], outcome["result_count"]) == (0, is_repeat, 10_001)
+
+    (home / "last.png").write_bytes(image(1))
+    code, outcome, _ = submit(cluster.addresses[0], *command)
+    assert code == 1 and "has 10,002 images" in outcome["error"]["message"]
 
 
 def test_a_run_key_tells_a_repeated_job_from_another(cluster):

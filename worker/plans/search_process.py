@@ -79,7 +79,7 @@ _CLEARLY_FASTER: Final = 0.95
 
 _IN_JOBS: Final = 1.2
 """Factor on an exported engine's time when it competes with our kernels. For MobileNetV3, ONNX Runtime is about 10%
-faster than the kernels when timed alone, but 15% slower in a job, beside decoders and a second batch."""
+faster than the kernels when timed alone on one image, but slower in a job, beside decoders and a second batch."""
 
 _HOPELESS: Final = 1.5
 """After two rounds, timing stops if a plan takes more than this multiple of EXACT's time at every batch size."""

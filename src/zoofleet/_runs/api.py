@@ -73,11 +73,13 @@ class Run:
     skipped_count: int
     jobs: tuple[Job, ...] = field(repr=False)
     _read: Callable[[], AbstractContextManager[SortedResults]] = field(repr=False, compare=False)
-    _check: Callable[[], None] = field(repr=False, compare=False)
+    _check: Callable[[], None] = field(default=lambda: None, repr=False, compare=False)
     _count_zone: str = field(default="", repr=False, compare=False)
     _track_zone: str = field(default="", repr=False, compare=False)
     _folder: Path | None = field(default=None, repr=False, compare=False)
     _table: InputTable | None = field(default=None, repr=False, compare=False)
+    # Ignored. Releases 0.7 and 0.8 required it, so a program that builds a `Run` as a test double passes it.
+    _spellings: object = field(default=None, repr=False, compare=False)
 
     def to_pandas(self) -> pd.DataFrame:
         """Return the results as a DataFrame with one row per class or object. The column `item` names the input.

@@ -130,11 +130,13 @@ class SpreadStream:
         """The lane that receives the remaining parts of a partly sent item; None between items."""
         self._writing = asyncio.Lock()
         """Held from a result's first message to its last."""
+        self._delivered: list[str] = []
+        """The ids of the results that the current write completes. The client may have them before it returns."""
 
     @property
     def is_answered(self) -> bool:
         """Whether every item that the client has sent has its result."""
-        return not any(lane.unanswered for lane in self._lanes)
+        return all(lane.unanswered.keys() <= set(self._delivered) for lane in self._lanes)
 
     async def run(self, requests: AsyncIterator[bytes]) -> None:
         """Proxy the stream until it ends.
@@ -367,14 +369,18 @@ class SpreadStream:
     async def _pass_on(self, lane: _Lane, message: bytes) -> list[str]:
         """Forward a message to the client, and return the ids of the results that it completes, if any."""
         response = self._kind.response.FromString(message)
-        await self._context.write(message)
         which = response.WhichOneof("message")
         if which == "batch":
-            lane.takes_batches = True
-            return [result.item_id for result in response.batch.results]
-        if which == "part":
-            return [response.part.item_id] if response.part.last else []
-        return [response.result.item_id]
+            item_ids = [result.item_id for result in response.batch.results]
+        elif which == "part":
+            item_ids = [response.part.item_id] if response.part.last else []
+        else:
+            item_ids = [response.result.item_id]
+        self._delivered = item_ids
+        await self._context.write(message)
+        self._delivered = []
+        lane.takes_batches |= which == "batch"
+        return item_ids
 
     async def _reroute(self, lane: _Lane) -> None:
         """Remove a lost extra worker's lane, and resend its unanswered items to the first worker."""

@@ -139,3 +139,13 @@ def test_alerts_fire_for_outages_and_blocked_jobs_but_not_for_a_pool_at_zero(clu
         )
         assert recorder.waiting("paused") == 1
         recorder.assert_firing({}, lambda: None)
+
+
+def test_a_client_that_closes_after_its_result_counts_as_a_success(cluster, tmp_path):
+    recorder = Recorder(cluster, tmp_path)
+    cluster.start_worker()
+    for _ in range(100):
+        with Client(cluster.address) as client:
+            client.classify(IMAGE, model=MODEL)
+    successes = 'zoofleet_scheduler_direct_calls_total{code="OK",protocol="grpc"}'
+    block_until(lambda: recorder.scrape()[successes] == 100, "a call is not counted as a success")

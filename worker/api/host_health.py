@@ -227,10 +227,11 @@ class HostHealth:
         # First requests do not postpone the next repeated one, which may end the outage.
         earlier = host.outage if responds else None
         outage.next_request = earlier.next_request if earlier else now + outage.delay(now, _MAX_REQUEST_DELAY)
-        with self._lock:
-            self._answers[hash(uri)] = sys.intern(answer)
-            if len(self._answers) > _MAX_ANSWERS:
-                self._answers.popitem(last=False)
+        if not is_proxy:  # or else the request has not reached the URI's host
+            with self._lock:
+                self._answers[hash(uri)] = sys.intern(answer)
+                if len(self._answers) > _MAX_ANSWERS:
+                    self._answers.popitem(last=False)
         host.outage = outage
         return outage.error(uri, answer, now)
 

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final
 
 from zoofleet._inputs.file_views import inspect
-from zoofleet._inputs.formats import is_listing, is_tar
+from zoofleet._inputs.formats import is_listing, is_shard
 from zoofleet._media.discovery import FileKind, kind_of
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import AlreadyExistsError, InvalidArgumentError, RepeatedJobError, ZoofleetError
@@ -73,7 +73,7 @@ def check_run_key(key: str) -> str:
 
 
 async def signature_of(key: str, job: jobs_pb2.Job, manifest_uri: str, config: SchedulerConfig) -> Signature | None:
-    """Return the signature of a job with resolved weights, or None if its manifest cannot be read in time."""
+    """Return the signature of a job with resolved weights, or None if its manifest cannot be compared."""
     contents = jobs_pb2.Job()
     contents.CopyFrom(job)
     for name in ("deadline", "priority", "ttl", "max_item_retries", "pool", "warnings"):  # they change no result
@@ -82,6 +82,8 @@ async def signature_of(key: str, job: jobs_pb2.Job, manifest_uri: str, config: S
     if manifest_uri:
         storage = Storage.for_inputs(config).of(job.tenant)
         try:
+            if storage.is_web(manifest_uri) and is_shard(manifest_uri) and not is_brace_pattern(manifest_uri):
+                return None  # it has no version, and hashing it would download its images again
             async with asyncio.timeout(_SECONDS):
                 uri = await with_final_slash(storage, manifest_uri)
                 versions = await read_within_budget(config, job.tenant, lambda: _versions(storage, uri, job.output.uri))
@@ -95,7 +97,7 @@ async def signature_of(key: str, job: jobs_pb2.Job, manifest_uri: str, config: S
 
 def _versions(storage: Storage, uri: str, output_uri: str) -> list[str]:
     """Return the names and versions of a manifest's first files. This blocks."""
-    if is_brace_pattern(uri) or (storage.is_web(uri) and is_tar(uri)):  # the URI itself names the shards
+    if is_brace_pattern(uri):  # the URI itself names the shards
         return []
     if storage.is_web(uri):
         return [hashlib.sha256(storage.read(uri, _COMPARED_WEB_BYTES)).hexdigest()]

@@ -115,7 +115,8 @@ def test_one_set_of_weights_makes_all_results(fleet):
             assert answers(client, job) == {(weights.pinned_model, name)}
         with pytest.raises(UnknownWeightsError):
             client.create_job(jpegs(1), [Classify(second.pinned_model)], tenant="other")
-        block_until(lambda: fleet.stored() == {digest(second), digest(other)}, "the replaced weights stay")
+        kept = {digest(first), digest(second), digest(other)}
+        block_until(lambda: fleet.stored() == kept, "a version is missing, or an interrupted upload stays")
 
 
 def test_servers_of_the_previous_release_fail_no_item_and_delete_no_weights(fleet, redis_server, tmp_path):

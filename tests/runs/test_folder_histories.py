@@ -164,7 +164,8 @@ class History:
         assert sorted(path.name for path in Path("out/label_maps").iterdir()) == sorted([*named, "mine.png"])
         assert all(Path("out", row["annotated"]).exists() for row in rows if row.get("annotated"))
         if Path("out/results.parquet").exists():
-            assert read_output("out/results.parquet").to_pylist() == rows
+            table = read_output("out/results.parquet").to_pylist()  # only the table has videos among the images
+            assert sorted(table, key=str) == sorted(rows, key=str)
         if Path("out/results.csv").exists() and (self.options.form == "csv" or not self.has_edited_table()):
             table = csv.DictReader(Path("out/results.csv").read_text("utf-8-sig").splitlines())
             best = [

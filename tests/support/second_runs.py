@@ -176,6 +176,7 @@ class Target:
         named = [record[key] for record in self.records(folder) for key in FILE_KEYS if key in record]
         found = [str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()]
         found = [name for name in found if not (self.has_edited and name.startswith("backup/results"))]
+        found = [name for name in found if name != ".results.jsonl.classes"]  # only some kinds of model have it
         assert sorted(found) == sorted([*named, "results.jsonl", ".results.jsonl.checksums"]), found
 
 

@@ -1,7 +1,7 @@
 """An RTSP camera in a process of its own that misbehaves as real ones do, and whose true crossings are known.
 
-It shows a square that crosses `LINE` every 4 s, a circle that is parked in `ZONE` but hidden for longer than its track
-lasts, and the picture's number as a bar code. `drawn_cameras.DETECTOR` finds both shapes.
+It shows a square that crosses `LINE` every 4 s, a circle that is parked in `ZONE` but hidden for 3 s at a time,
+and the picture's number as a bar code. `drawn_cameras.DETECTOR` finds both shapes.
 """
 
 import functools

@@ -8,7 +8,7 @@ import time
 from collections import Counter
 from contextlib import ExitStack
 from functools import partial
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 
 from tests.support.drawn_cameras import DETECTOR
@@ -192,10 +192,9 @@ def timing_violations(records, periods, report):
         yield "the dwell time is wrong"
 
 
-def parked_tracks(records):
-    found = [each.frame.results[0].outcome for each in records if each.frame]
-    pairs = (pair for each in found for pair in zip(each.track_ids, each.categories, strict=True))
-    return {track for track, name in pairs if track and name == "circle"}
+def has_parked_object_returned(records):
+    is_seen = ["circle" in each.frame.results[0].outcome.categories for each in records if each.frame]
+    return sum(seen for seen, _ in groupby(is_seen)) > 1
 
 
 def run(folder, names, faults, *, is_timed=True):
@@ -212,7 +211,7 @@ def run(folder, names, faults, *, is_timed=True):
             cluster.wait_for_frames(periods[-1][-1] + 2 * is_timed)
         for _ in range(20):  # a short run may not have shown the parked object disappear and return yet
             logs = {name: list(cluster.client.read_records(name)) for name in names}
-            if all(len(parked_tracks(records)) > 1 for records in logs.values()):
+            if all(map(has_parked_object_returned, logs.values())):
                 break
             cluster.wait_for_frames(time.time() + 3)
     violations = [f"{log.name} has a traceback" for log in folder.glob("*.log") if "Traceback" in log.read_text()]

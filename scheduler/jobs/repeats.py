@@ -42,7 +42,8 @@ _COUNTING_SECONDS: Final = 120.0
 """Timeout in seconds for counting the images of a larger folder. Only a repeated request waits for that."""
 
 _REMEDY: Final = (
-    "choose an empty folder, with --skip-done to leave those out, or use --output-format delta, which reruns update"
+    "choose an empty folder, and pass this one as --skip-done to skip its finished items; or use --output-format "
+    "delta, whose table later runs can update"
 )
 
 

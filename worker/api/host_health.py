@@ -217,17 +217,15 @@ class HostHealth:
             return error
         now, answer = time.monotonic(), _RETRY_ADVICE.sub("", str(error).removeprefix(f"{shown(uri)}: "))
         since = now - verdict.seconds
-        responds, is_over_limit = (
-            answer.startswith("HTTP status") and not is_throttled,
-            verdict.seconds >= verdict.limit_seconds,
-        )
+        responds = answer.startswith("HTTP status") and not is_throttled
+        is_over_limit = verdict.seconds >= verdict.limit_seconds
         outage = _Outage(answer, responds, since, since + verdict.limit_seconds, is_over_limit)
         if isinstance(error, ThrottledError) and not outage.is_over_limit:
             return _throttled(error, outage.until - now, verdict)
         # First requests do not postpone the next repeated one, which may end the outage.
         earlier = host.outage if responds else None
         outage.next_request = earlier.next_request if earlier else now + outage.delay(now, _MAX_REQUEST_DELAY)
-        if not is_proxy:  # or else the request has not reached the URI's host
+        if not is_proxy:  # after a proxy's error, the request has not reached the URI's host
             with self._lock:
                 self._answers[hash(uri)] = sys.intern(answer)
                 if len(self._answers) > _MAX_ANSWERS:

@@ -268,16 +268,26 @@ bool is_valid_expansion(const Params& first, const Params& second) {
            first.height == second.height && first.width == second.width;
 }
 
+// The minimum number of output rows of a depthwise convolution for which another thread is worth starting.
+constexpr int64_t kDepthwiseRows = 32;
+
+// Calls `work(begin, end)` for non-empty parts of [0, count), on up to `threads` threads. Each thread gets at
+// least `least` elements, unless there is only one thread.
+template <typename Work>
+void divide(int64_t threads, int64_t count, int64_t least, const Work& work) {
+    parallel_for(std::min(threads, count / least), count, [&](int64_t begin, int64_t end) {
+        if (begin < end) work(begin, end);
+    });
+}
+
 void convolve(const Call& call, int64_t threads) {
     const Params& p = call.p;
     const auto split = [&](auto method, int64_t count, int64_t least) {
-        parallel_for(std::min(threads, count / least), count, [&](int64_t begin, int64_t end) {
-            if (begin < end) method(call, begin, end);
-        });
+        divide(threads, count, least, [&](int64_t begin, int64_t end) { method(call, begin, end); });
     };
     const int64_t height = output_side(p, p.height);
     if (is_winograd(p)) return split(winograd, winograd_tiles(p), 2 * kRows);
-    if (p.groups > 1) return split(depthwise, p.batch * height, 32);
+    if (p.groups > 1) return split(depthwise, p.batch * height, kDepthwiseRows);
     if (p.pool) return split(convolve_and_pool, p.batch * ceil_div(height, 2), 4);
     // The specialized 1x1 kernel (`pointwise`) does no prefetching. Use it only if the weights fit in the
     // cache and the number of output channels is a multiple of 8. Otherwise, use the general kernel.
@@ -337,10 +347,8 @@ int32_t zoofleet_conv_expanded(const zoofleet_conv_step* expansion, const zoofle
     return zoofleet::guarded([&]() -> int32_t {
         const Call first{expansion->params, expansion->input, expansion->packed, nullptr, nullptr};
         const Call second{p, nullptr, depthwise->packed, nullptr, depthwise->output};
-        const int64_t rows = p.batch * output_side(p, p.height);
-        zoofleet::parallel_for(std::min<int64_t>(threads, rows / 32), rows, [&](int64_t begin, int64_t end) {
-            if (begin < end) expanded_depthwise(first, second, begin, end);
-        });
+        divide(threads, p.batch * output_side(p, p.height), kDepthwiseRows,
+               [&](int64_t begin, int64_t end) { expanded_depthwise(first, second, begin, end); });
         return ZOOFLEET_OK;
     });
 }

@@ -9,7 +9,6 @@ These libraries are optional. Each is imported only by the function that needs i
 
 from __future__ import annotations
 
-import os
 from collections.abc import Hashable, Iterator, Mapping
 from os import PathLike
 from pathlib import Path
@@ -21,14 +20,13 @@ from zoofleet._client.client import Client, named_task
 from zoofleet._client.items import Item
 from zoofleet._evaluate.coco import find_images, read_coco
 from zoofleet._kinds import ATTACHMENTS
-from zoofleet._local.owning_client import latest_local_cluster
+from zoofleet._local.owning_client import chosen_cluster
 from zoofleet._outputs.records import record_of
 from zoofleet._values.arguments import optional, require
 from zoofleet._values.model_sources import ModelSource, located
 from zoofleet._values.result_fields import outcome_fields
 from zoofleet._values.results import Detections
 from zoofleet._values.tasks import Task, sources_of, task_of, with_models
-from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 
@@ -155,7 +153,7 @@ class Predictor:
         return self.__dict__ | {"_client": None, "_address": local.address if local else self._address}
 
     def _local_cluster(self) -> Client | None:
-        return None if self._address or os.environ.get(ADDRESS_VARIABLE) else latest_local_cluster()
+        return None if self._address else chosen_cluster()[0]
 
     def _connected(self) -> Client:
         if (client := self._local_cluster() or self._client) is None:

@@ -12,6 +12,7 @@ from typing import Final, ParamSpec, TypeVar
 from zoofleet._client.client import Client, end_outputs
 from zoofleet._client.incomplete import warn_incomplete
 from zoofleet._local.temporary import TemporaryCluster
+from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.credentials import Credentials
 
 __all__ = ["local_cluster"]
@@ -25,9 +26,16 @@ _SAVE_SECONDS: Final = 20.0
 _open: Final[list[OwningClient]] = []
 
 
-def latest_local_cluster() -> OwningClient | None:
-    """Return the client of the newest `local_cluster()` that has not been closed."""
-    return _open[-1] if _open else None
+def chosen_cluster(client: Client | None = None) -> tuple[Client | None, str]:
+    """Return the client and address of the cluster for a Python call.
+
+    That is `client`, or else `ZOOFLEET_ADDRESS`, which has no client, or else the newest open `local_cluster()`.
+    Without any of these, the address is empty.
+    """
+    address = os.environ.get(ADDRESS_VARIABLE, "")
+    if client is None and not address and _open:
+        client = _open[-1]
+    return client, client.address if client else address
 
 
 def local_cluster() -> OwningClient:

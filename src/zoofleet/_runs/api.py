@@ -16,7 +16,7 @@ from zoofleet._client.client import pool_of
 from zoofleet._client.data_frames import is_table
 from zoofleet._client.incomplete import warn_incomplete
 from zoofleet._client.outputs import require_pandas
-from zoofleet._local.owning_client import latest_local_cluster
+from zoofleet._local.owning_client import chosen_cluster
 from zoofleet._outputs.data_frames import data_frame, embedding_matrix
 from zoofleet._outputs.input_rows import Match, read_rows
 from zoofleet._outputs.row_order import SortedResults, with_given_model
@@ -39,7 +39,7 @@ from zoofleet._terminal.console import counted, only_stderr, warn
 from zoofleet._tracking.object_table import object_frame
 from zoofleet._tracking.periods import interval_of
 from zoofleet._values.count_history import CountHistory, Per
-from zoofleet._wire.address import ADDRESS_VARIABLE, DEFAULT_ADDRESS
+from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.sources import LocalSources
 from zoofleet._wire.time_zones import time_zone
 from zoofleet.errors import FailedPreconditionError, IncompleteRunError, InvalidArgumentError
@@ -234,9 +234,7 @@ def submit(
     if isinstance(source, Manifest) and not (is_table(inputs) or hasattr(inputs, "iloc")):
         table = None  # a list with one manifest stands for that manifest
     paths = list(map(arguments.expanded, texts))
-    if client is None and not os.environ.get(ADDRESS_VARIABLE):
-        client = latest_local_cluster()
-    address = client.address if client else os.environ.get(ADDRESS_VARIABLE, "")
+    client, address = chosen_cluster(client)
     destination = arguments.destination_of(out, output_format, address or DEFAULT_ADDRESS)
     if annotate and not destination.is_written_here:
         warn("annotate has no effect when the scheduler writes the results")

@@ -13,7 +13,7 @@ from zoofleet import Client
 from zoofleet._catalog import ModelName
 from zoofleet._client.outputs import with_reader
 from zoofleet._formats import Format, Place, format_names
-from zoofleet._local.owning_client import latest_local_cluster
+from zoofleet._local.owning_client import chosen_cluster
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.json_lines import file_records
 from zoofleet._outputs.updates.earlier_outputs import folder_of_file
@@ -30,7 +30,6 @@ from zoofleet._runs.exporting import reporting
 from zoofleet._runs.folders.copies import spooled
 from zoofleet._runs.report import Report
 from zoofleet._terminal.console import counted, only_stderr, warn
-from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.locations import is_uri
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, UnavailableError, UsageError
 
@@ -78,9 +77,8 @@ def write_dataset(
         )
     if is_uri(folder) or Path(folder).is_file():
         raise InvalidArgumentError(f"out is {folder!r}; accepted: a folder on this machine", "out")
-    if client is None and not os.environ.get(ADDRESS_VARIABLE):
-        client = latest_local_cluster()
-    cluster = Cluster(client.address if client else os.environ.get(ADDRESS_VARIABLE, ""), client=client)
+    client, address = chosen_cluster(client)
+    cluster = Cluster(address, client=client)
     with only_stderr(), closing(cluster):
         report = export_dataset(location, Path(folder), Format(output_format), cluster)
     if report.incomplete:

@@ -8,20 +8,25 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 from zoofleet._inputs.file_views import inspect
 from zoofleet._inputs.formats import is_listing, is_shard
+from zoofleet._inputs.selection import Selection
+from zoofleet._media.braces import expand
 from zoofleet._media.discovery import FileKind, kind_of
+from zoofleet._storage.calls import progress
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import AlreadyExistsError, InvalidArgumentError, RepeatedJobError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import is_brace_pattern
 from zoofleet.scheduler.manifests.reader import with_final_slash
+from zoofleet.scheduler.manifests.selection import done_items
 from zoofleet.scheduler.outputs.folder import Folder
 from zoofleet.scheduler.reading.turns import read_within_budget
 from zoofleet.v1 import jobs_pb2
@@ -38,8 +43,8 @@ _COMPARED_WEB_BYTES: Final = 64 << 20
 _SECONDS: Final = 5.0
 """Timeout in seconds for reading the input of a signature, and for reading `manifest.json`."""
 
-_COUNTING_SECONDS: Final = 120.0
-"""Timeout in seconds for counting the images of a larger folder. Only a repeated request waits for that."""
+_COMPARING_SECONDS: Final = 120.0
+"""Timeout in seconds for comparing a larger folder with the output. Only a repeated request waits for that."""
 
 _REMEDY: Final = (
     "choose an empty folder, and pass this one as --skip-done to skip its finished items; or use --output-format "
@@ -98,35 +103,61 @@ async def signature_of(key: str, job: jobs_pb2.Job, manifest_uri: str, config: S
 
 def _versions(storage: Storage, uri: str, output_uri: str) -> list[str]:
     """Return the names and versions of a manifest's first files. This blocks."""
-    if is_brace_pattern(uri):  # the URI itself names the shards
-        return []
     if storage.is_web(uri):
-        return [hashlib.sha256(storage.read(uri, _COMPARED_WEB_BYTES)).hexdigest()]
-    files = _files(storage, uri, output_uri) if is_listing(uri) else [uri]
+        lists = () if is_shard(uri) else islice(expand(uri), _COMPARED_FILES)  # a shard is known only by its URL
+        return [hashlib.sha256(storage.read(each, _COMPARED_WEB_BYTES)).hexdigest() for each in lists]
     return [
         f"{each} {getattr(each, 'version', '') or inspect(storage, each).version}"
-        for each in islice(files, _COMPARED_FILES)
+        for each in islice(_files(storage, uri, output_uri), _COMPARED_FILES)
     ]
 
 
 def _files(storage: Storage, uri: str, output_uri: str) -> Iterator[str]:
-    return (each for each in storage.list(uri) if not each.startswith(f"{output_uri}/"))
+    """Yield the files of a folder, glob or brace pattern, or else the one file `uri`."""
+    listed: dict[str, str] = {}
+    if has_braces := is_brace_pattern(uri):
+        # One listing has the versions of many shards. The others cost a request each.
+        with suppress(ZoofleetError):
+            listed = {each: each for each in islice(storage.list(uri.partition("{")[0] + "*"), _COMPARED_FILES)}
+    for name in expand(uri) if has_braces else (uri,):
+        if is_listing(name):
+            yield from (each for each in storage.list(name) if not each.startswith(f"{output_uri}/"))
+        else:
+            yield listed.get(name, name)
 
 
-async def _image_count(uri: str, job: jobs_pb2.Job, config: SchedulerConfig) -> int | None:
-    """Return the number of images in a folder or glob, or None if it cannot be listed in time."""
-    files = _files(Storage.for_inputs(config).of(job.tenant), uri, job.output.uri)
+async def _change(uri: str, job: jobs_pb2.Job, manifest: Mapping[str, Any], config: SchedulerConfig) -> str:
+    """Return how a folder or glob differs from the results in the job's output, or "" if it does not.
 
-    def next_kinds() -> list[FileKind | None]:
-        return [kind_of(each) for each in islice(files, _COMPARED_FILES)]
+    `manifest` is the content of the output's `manifest.json`. COCO records no versions, so its images are only counted.
+    """
+    storage, resumed = Storage.for_inputs(config).of(job.tenant), jobs_pb2.Job()
+    resumed.CopyFrom(job)
+    resumed.skip_done.append(job.output.uri)
+    selection = Selection(storage, partial(done_items, resumed, config))
+    has_sources = job.output.format != jobs_pb2.Output.FORMAT_COCO
 
-    count = 0
-    with suppress(TimeoutError, ZoofleetError):
-        async with asyncio.timeout(_COUNTING_SECONDS):
-            while kinds := await read_within_budget(config, job.tenant, next_kinds):
-                count += kinds.count(FileKind.IMAGE)
-            return count
-    return None
+    def image_count() -> int:
+        count = 0
+        for each in _files(storage, uri, job.output.uri):
+            progress()
+            if kind_of(each) is FileKind.IMAGE:
+                count += 1
+                if has_sources:
+                    selection.skips_file(each)
+        return count
+
+    try:
+        async with asyncio.timeout(_COMPARING_SECONDS):
+            count = await read_within_budget(config, job.tenant, image_count)
+    except TimeoutError:
+        return f"could not be compared with them in {_COMPARING_SECONDS:.0f} s"
+    except ZoofleetError as error:
+        return f"could not be compared with them ({error})"
+    if count * len(job.tasks) != manifest.get("result_count", 0):
+        return f"has {count:,} images"
+    stale_count = count - selection.counts.total() if has_sources else 0  # includes the images that failed
+    return "has changed" if stale_count > manifest.get("error_count", 0) else ""
 
 
 async def as_repeat(
@@ -135,7 +166,7 @@ async def as_repeat(
     """Return a RepeatedJobError if the job that has taken the output folder has this signature, or else `error`.
 
     That job must still be writing to the folder, or must have succeeded. If the signature covers only the first files
-    of the input, the output must also have one result per image and task, so that added files are not missed.
+    of the input, all images are also compared with the output's results. `job` must have resolved weights.
     """
     if signature is None:
         return error
@@ -150,14 +181,10 @@ async def as_repeat(
     output, result_count = repr(job.output.uri[:200]), manifest.get("result_count", 0)
     if manifest.get("state") != "SUCCEEDED":
         return AlreadyExistsError(f"the same request ended early as {name}, and {output} has its results; {_REMEDY}")
-    if signature.large_folder:
-        image_count = await _image_count(signature.large_folder, job, config)
-        if image_count is None or image_count * len(job.tasks) != result_count:
-            found = "could not be counted in time" if image_count is None else f"has {image_count:,} images"
-            return AlreadyExistsError(
-                f"{output} has {result_count:,} results of the same request, {name}, but its input {found} and may "
-                f"have changed; {_REMEDY}"
-            )
+    if signature.large_folder and (change := await _change(signature.large_folder, job, manifest, config)):
+        return AlreadyExistsError(
+            f"{output} has {result_count:,} results of the same request, {name}, but its input {change}; {_REMEDY}"
+        )
     return RepeatedJobError(
         f"{output} already has the output of the same request, {name}",
         name,

@@ -208,7 +208,7 @@ class Upload:
             except AlreadyExistsError as error:
                 made = await self._made()  # a concurrent call with this request id may have just created the job
                 if made is None:
-                    raise await as_repeat(error, signature, self._spec, self._config) from None
+                    raise await as_repeat(error, signature, await self.resolved(), self._config) from None
         self._known = self._videos.is_dry_run = made is not None
         if made is None:
             found = await self._broken.find(self._request_id) if self._may_resume else None

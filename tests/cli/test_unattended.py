@@ -1,8 +1,10 @@
 """What cron or Airflow learns from `zoofleet submit`: its exit code and its JSON object."""
 
+import io
 import json
 import signal
 import subprocess
+import tarfile
 from contextlib import closing
 from functools import partial
 
@@ -11,12 +13,13 @@ from tests.support.client.cli import zoofleet
 from tests.support.docs import read
 from tests.support.file_site import file_site
 from tests.support.forked import PYTHON
-from tests.support.range_cluster import CLASSIFIER, RangeCluster, image
+from tests.support.range_cluster import CLASSIFIER, DETECTOR, RangeCluster, image
 from tests.support.s3 import s3  # noqa: F401 - a fixture
 from tests.support.waiting import block_until
 
 from zoofleet import Client, read_output
 from zoofleet._local.redis_server import RedisServer
+from zoofleet._media.braces import expand
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import AlreadyExistsError, RepeatedJobError
 
@@ -175,19 +178,80 @@ def test_a_repeated_command_runs_nothing_unless_it_has_changed(cluster, site, ro
     assert is_refused()
 
 
-def test_a_file_added_after_the_compared_ones_is_not_taken_for_done(cluster):
+def test_a_file_changed_after_the_compared_ones_is_not_taken_for_done(cluster):
     (home := cluster.folder / "large").mkdir()
     (home / "notes.txt").write_text("no image")
+    (home / "broken.png").write_text("no image")
     for number in range(10_001):
         (home / f"{number:05}.png").hardlink_to(cluster.folder / "good/0.png")
-    command = ["--manifest", home, "--out", "s3://bucket/large", "--output-format", "parquet"]
+    command = ["--manifest", home, "--out", "s3://bucket/large", "--output-format", "parquet", *TOLERANT]
     for is_repeat in (False, True):
         code, outcome, _ = submit(cluster.addresses[0], *command)
-        assert (code, outcome["repeated"], outcome["result_count"]) == (0, is_repeat, 10_001)
+        assert (code, outcome["repeated"], outcome["result_count"], outcome["error_count"]) == (0, is_repeat, 10_002, 1)
 
-    (home / "last.png").write_bytes(image(1))
+    def refusal():
+        code, outcome, _ = submit(cluster.addresses[0], *command)
+        assert (code, outcome["error"]["code"]) == (1, "ALREADY_EXISTS")
+        return outcome["error"]["message"]
+
+    (home / "10000.png").rename(home / "renamed.png")
+    assert "its input has changed" in refusal()
+    (home / "10000.png").write_bytes(image(2))
+    assert "has 10,003 images" in refusal()
+    (home / "renamed.png").unlink()
+    assert "its input has changed" in refusal()
+
+
+def test_a_coco_output_of_a_large_folder_can_be_repeated(cluster):
+    (home := cluster.folder / "large-coco").mkdir()
+    for number in range(10_001):
+        (home / f"{number:05}.png").hardlink_to(cluster.folder / "good/0.png")
+    command = ["submit", "--manifest", home, "-m", DETECTOR, "--out", "s3://bucket/coco", "--output-format", "coco"]
+    for is_repeat in (False, True):
+        done = zoofleet(*command, "--json", address=cluster.addresses[0])
+        assert (done.returncode, json.loads(done.stdout)["repeated"]) == (0, is_repeat), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("store", "pattern"),
+    [
+        ("bucket", "shard-{0..1}.tar"),
+        ("bucket", "{a,b}/*.tar"),
+        ("bucket", "{a,b}/shard.tar"),
+        ("disk", "shard-{0..1}.tar"),
+        ("web", "list-{0..1}.txt"),
+    ],
+)
+def test_a_changed_file_of_a_brace_pattern_is_not_taken_for_done(cluster, site, tmp_path, store, pattern):
+    name = tmp_path.name
+    root = {"bucket": "s3://bucket", "disk": cluster.folder, "web": site.url}[store]
+    site.files |= {f"/{name}/{number}.png": image(number) for number in range(1, 5)}
+
+    def write(file, number):
+        data = f"{number}.png\n".encode()
+        if file.endswith(".tar"):
+            with tarfile.open(fileobj=(buffer := io.BytesIO()), mode="w") as archive:
+                (member := tarfile.TarInfo(f"{number}.png")).size = len(image(number))
+                archive.addfile(member, io.BytesIO(image(number)))
+            data = buffer.getvalue()
+        if store == "web":
+            site.files[f"/{name}/{file}"] = data
+        else:
+            uri = f"{root}/{name}/{file}" if store == "bucket" else (root / name / file).as_uri()
+            Storage(["s3://bucket/", f"{cluster.folder.as_uri()}/"]).write(uri, data)
+
+    first, second = expand(pattern.replace("*", "shard"))
+    write(first, 1)
+    write(second, 2)
+    command = ["--manifest", f"{root}/{name}/{pattern}", "--out", f"s3://bucket/out-{name}"]
+    for is_repeat in (False, True):
+        code, outcome, errors = submit(cluster.addresses[0], *command)
+        assert (code, outcome["repeated"], outcome["result_count"]) == (0, is_repeat, 2), errors
+        write("shard-2.tar", 3)  # not part of the input
+
+    write(second, 4)
     code, outcome, _ = submit(cluster.addresses[0], *command)
-    assert code == 1 and "has 10,002 images" in outcome["error"]["message"]
+    assert (code, outcome["error"]["code"]) == (1, "ALREADY_EXISTS")
 
 
 def test_a_run_key_tells_a_repeated_job_from_another(cluster):

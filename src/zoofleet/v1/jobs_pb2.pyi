@@ -591,11 +591,11 @@ class JobSpec(message.Message):
     """
     run_key: builtins.str
     """Lets a repeated request recognize its own output folder, even in another cluster: up to 256 characters that
-    identify the uploaded items. For a manifest, also set `Job.manifest_uri`; the scheduler then compares its version,
-    or a folder's first 10,000 files and its number of images. If a job with the same key, tasks and input has written
-    the folder or is writing it, the call fails with ALREADY_EXISTS and the reason `RepeatedJobError`. Its
-    `ResourceInfo` names that job. If the job has succeeded, `ErrorInfo.metadata` has its `result_count` and
-    `error_count`. Ignored for Delta tables.
+    identify the uploaded items. For a manifest, also set `Job.manifest_uri`; the scheduler then compares the versions
+    of its files, but not of those that a list names. If a job with the same key, tasks and input has written the
+    folder or is writing it, the call fails with ALREADY_EXISTS and the reason `RepeatedJobError`. Its `ResourceInfo`
+    names that job. If the job has succeeded, `ErrorInfo.metadata` has its `result_count` and `error_count`. Ignored
+    for Delta tables.
     """
     @builtins.property
     def job(self) -> Job:

@@ -11,9 +11,14 @@ from tests.support import selection
 
 _REASON = "the deadline of the test run has passed"
 
+OVERTIME_SECONDS = 8 * 60
+"""How long after the deadline the tests that are due still start. A slow machine might otherwise never run some."""
+
+_DUE = pytest.StashKey[set[str]]()
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--deadline", type=float, help="run files in CI's order, and start no test after this Unix time")
+    parser.addoption("--deadline", type=float, help="run files in CI's order, until about this Unix time")
     parser.addoption("--file-durations", metavar="PATH", help="write the seconds of each test file to this file")
 
 
@@ -29,12 +34,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if config.option.deadline is not None:
         files = selection.ordered({_file(item) for item in items}, config.rootpath)
         items.sort(key=lambda item: files.index(_file(item)))
+        waits = selection.commits_until_due(files, config.rootpath)
+        config.stash[_DUE] = {file for file in files if not waits[file]}
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if (deadline := item.config.option.deadline) is not None and time.time() > deadline:
-        pytest.skip(_REASON)
+    if (deadline := item.config.option.deadline) is not None:
+        overtime = OVERTIME_SECONDS if _file(item) in item.config.stash[_DUE] else 0
+        if time.time() > deadline + overtime:
+            pytest.skip(_REASON)
 
 
 @pytest.hookimpl(tryfirst=True)

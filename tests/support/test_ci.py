@@ -145,6 +145,15 @@ def test_no_test_starts_after_the_deadline(tmp_path: Path) -> None:
     assert {file: float(seconds) for seconds, file in rows}[first] >= 0.2
 
 
+@pytest.mark.slow
+def test_only_tests_that_are_due_start_in_overtime(tmp_path: Path) -> None:
+    files = [f"tests/test_{number}.py" for number in range(12)]
+    commit(tmp_path, dict.fromkeys(files, "def test_it(): pass"))
+    due = {file for file, wait in selection.commits_until_due(files, tmp_path).items() if not wait}
+    output = run_pytest(tmp_path, "-n2", "-rp", f"--deadline={time.time() - 1}")
+    assert 0 < len(due) < len(files) and set(re.findall(r"^PASSED (.*)::", output, re.MULTILINE)) == due
+
+
 SLEEPING = """
 import time, pytest
 @pytest.mark.slow

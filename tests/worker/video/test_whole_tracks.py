@@ -60,6 +60,19 @@ def test_an_object_that_vanishes_just_past_a_border_has_crossed(ending):
     assert run([person(398, 0, 4, 25)], **ending)[0] == []
 
 
+def test_one_stray_box_just_past_a_line_is_no_crossing():
+    lost = person(400, 0, 3, 25)
+    assert run([lost, person(505, 3.6, 3.6)])[0] == []
+    assert run([lost, person(505, 3.6, 3.8)])[0] == [("in", 3.8)]
+
+
+def test_an_object_that_pauses_unseen_does_not_continue_one_that_was_lost_across_the_line():
+    lost, pausing = person(380, 0, 2, 50), [person(510, 0, 4, 25), person(610, 5, 8, 25)]
+    events, _, results = run([lost, *pausing])
+    assert events == []
+    assert results[35].detections.track_ids == results[15].detections.track_ids == [2]
+
+
 def test_an_object_that_settles_just_past_a_border_has_crossed():
     objects = [person(695, 0, 4, -50), person(495, 4.1, 12)]
     assert run(objects)[0] == [("out", 4)]

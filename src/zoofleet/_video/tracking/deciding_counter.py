@@ -117,6 +117,8 @@ class DecidingCounter(Counter):
         for name, line in self._segments:
             if (side := found.sides.get(name)) is None:
                 continue
+            if not edge and side.frames == 1 and found.appeared == found.seen:
+                continue  # a single box of a lost object may be a stray one
             if edge and side.is_clear and not side.is_pending:
                 side.move(*line.place_of(*edge))
             if side.is_pending:

@@ -69,6 +69,13 @@ class TentativeTracker(ObjectTracker):
                 is_kept[row] &= exit_point(track.box, self._velocity(row), self.size, is_centered=True) is None
         super()._end_lost(is_kept, time)
 
+    def _mismatch(self, new: Track, hidden: Track, interval: float) -> float:
+        """Prefer the track from which `_match_all` has withheld the box to an object that was lost elsewhere."""
+        mismatch = super()._mismatch(new, hidden, interval)
+        if mismatch < 1 and new.origin and hidden in self.tracks and _has_paused(hidden, *new.origin, hidden.velocity):
+            return 0.0
+        return mismatch
+
     def _progress(self, new: Track, hidden: Track) -> float:
         return min(super()._progress(new, hidden), slow_progress(new, hidden, min(self.intervals, default=0.0)))
 
@@ -115,8 +122,7 @@ class TentativeTracker(ObjectTracker):
         pairs = self._match(frame, high, low)
         for row in [row for row in pairs if self.tracks[row].missed > LOST_FRAMES]:
             # Such a box begins a track, which gets the id back unless it moves the opposite way.
-            track, box = self.tracks[row], frame.corners[pairs[row]]
-            if frame.time - track.seen > SPLIT_SECONDS and lags(track.box, box, self._velocity(row)):
+            if _has_paused(self.tracks[row], frame.corners[pairs[row]], frame.time, self._velocity(row)):
                 del pairs[row]
         can_match = len(pairs) < min(len(self.tracks), len(high) + len(low)) and not self.had_gap
         if can_match:
@@ -168,6 +174,11 @@ def _separate_boxes(frame: Frame, taken: Collection[int], low: list[int]) -> lis
             boxes.append(box)
             separate.append(place)
     return sorted(separate)
+
+
+def _has_paused(track: Track, box: Sequence[float], time: float, velocity: Sequence[float]) -> bool:
+    """Return whether `box` appears at `time` about where a moving object was lost a while ago."""
+    return time - track.seen > SPLIT_SECONDS and lags(track.box, box, velocity)
 
 
 def _may_return(track: Track, time: float) -> bool:

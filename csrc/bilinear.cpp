@@ -215,11 +215,13 @@ class YuvRows {
   public:
     YuvRows(const zoofleet_bilinear_params& p, const zoofleet_yuv_image& image,
             const std::vector<Tap>& columns)
-        : p_(p), image_(image) {
+        : has_pairs(
+              std::any_of(columns.begin(), columns.end(), [](const Tap& tap) { return tap.fraction != 0; })),
+          image_(image) {
         std::vector<int64_t> needed;
-        for (const Tap& column : columns) needed.push_back(column.first);
-        if (std::any_of(columns.begin(), columns.end(), [](const Tap& tap) { return tap.fraction != 0; })) {
-            for (const Tap& column : columns) needed.push_back(column.second);
+        for (const Tap& column : columns) {
+            needed.push_back(column.first);
+            if (has_pairs) needed.push_back(column.second);
         }
         count_ = static_cast<int64_t>(needed.size());
         luma_ = picks_of(needed, 0, p.width);
@@ -237,12 +239,13 @@ class YuvRows {
         return row;
     }
 
-    // Returns an array with one input value of channel `color` for each pixel of the current output row. Each
-    // output pixel is interpolated from a 2x2 square of input pixels, and `lower` and `right` select the
-    // corner to return: for example, (false, true) is the top right corner.
-    const int16_t* line(int64_t color, bool lower, bool right) const {
-        return values_.data() + lower * below_ + color * count_ + right * (count_ - p_.out_width);
+    // Returns the input values of channel `color` in the upper or lower row of the squares. Each output pixel
+    // has its left value, and then its right one if `has_pairs` is set.
+    const int16_t* line(int64_t color, bool lower) const {
+        return values_.data() + lower * below_ + color * count_;
     }
+
+    const bool has_pairs;
 
   private:
     void convert(int64_t row, int64_t next, int16_t* values) {
@@ -255,7 +258,6 @@ class YuvRows {
         to_rgb(image_, count_, samples_.data(), values);
     }
 
-    const zoofleet_bilinear_params& p_;
     const zoofleet_yuv_image& image_;
     std::vector<Pick> luma_, chroma_;
     std::vector<uint8_t> samples_;
@@ -266,22 +268,43 @@ class YuvRows {
 ZOOFLEET_CLONES void mix_floats(const YuvRows& rows, const zoofleet_bilinear_params& p, const float* across,
                                 float down, float* __restrict output) {
     for (int64_t c = 0; c < kColors; ++c, output += p.out_height * p.out_width) {
-        const int16_t *a = rows.line(c, 0, 0), *b = rows.line(c, 0, 1);
-        const int16_t *d = rows.line(c, 1, 0), *e = rows.line(c, 1, 1);
+        const int16_t *above = rows.line(c, false), *below = rows.line(c, true);
+        if (!rows.has_pairs) {
+            for (int64_t x = 0; x < p.out_width; ++x) output[x] = mix(above[x], below[x], down) / 255;
+            continue;
+        }
         for (int64_t x = 0; x < p.out_width; ++x) {
-            output[x] = mix(mix(a[x], d[x], down), mix(b[x], e[x], down), across[x]) / 255;
+            const float left = mix(above[2 * x], below[2 * x], down);
+            output[x] = mix(left, mix(above[2 * x + 1], below[2 * x + 1], down), across[x]) / 255;
         }
     }
 }
 
 // Horizontal pass of the resize, with the same fixed-point rounding as OpenCV. `weights` has the shape
-// (2, width): those of the left pixels, then those of the right ones. `output` has the shape (3, width).
+// (width, 2), for the left and the right pixel. `output` has the shape (3, width).
 ZOOFLEET_CLONES void mix_columns(const YuvRows& rows, bool lower, int64_t width, const int16_t* weights,
                                  int16_t* __restrict output) {
     for (int64_t c = 0; c < kColors; ++c, output += width) {
-        const int16_t *left = rows.line(c, lower, false), *right = rows.line(c, lower, true);
-        for (int64_t x = 0; x < width; ++x) {
-            output[x] = static_cast<int16_t>((left[x] * weights[x] + right[x] * weights[width + x]) >> 4);
+        const int16_t* values = rows.line(c, lower);
+        if (!rows.has_pairs) {
+            for (int64_t x = 0; x < width; ++x) output[x] = static_cast<int16_t>(values[x] * (2048 >> 4));
+            continue;
+        }
+        int64_t x = 0;
+#ifdef __SSE2__
+        const auto four_sums = [&](int64_t at) {
+            const __m128i pairs = _mm_loadu_si128(reinterpret_cast<const __m128i*>(values + 2 * at));
+            const __m128i factors = _mm_loadu_si128(reinterpret_cast<const __m128i*>(weights + 2 * at));
+            return _mm_srai_epi32(_mm_madd_epi16(pairs, factors), 4);
+        };
+        for (; x + 8 <= width; x += 8) {
+            const __m128i packed = _mm_packs_epi32(four_sums(x), four_sums(x + 4));
+            std::memcpy(output + x, &packed, sizeof(packed));
+        }
+#endif
+        for (; x < width; ++x) {
+            const int32_t sum = values[2 * x] * weights[2 * x] + values[2 * x + 1] * weights[2 * x + 1];
+            output[x] = static_cast<int16_t>(sum >> 4);
         }
     }
 }
@@ -309,8 +332,10 @@ void resize_yuv_floats(const zoofleet_bilinear_params& p, const zoofleet_yuv_ima
 void resize_yuv_fixed(const zoofleet_bilinear_params& p, const zoofleet_yuv_image* image, uint8_t* output) {
     const auto columns = opencv_taps(p.width, p.out_width, 1);
     std::vector<int16_t> across, above(kColors * columns.size()), below = above;
-    for (const Tap& column : columns) across.push_back(static_cast<int16_t>(Weights(column).first));
-    for (const Tap& column : columns) across.push_back(static_cast<int16_t>(Weights(column).second));
+    for (const Tap& column : columns) {
+        across.push_back(static_cast<int16_t>(Weights(column).first));
+        across.push_back(static_cast<int16_t>(Weights(column).second));
+    }
     std::vector<uint8_t> planar(above.size());
     YuvRows rows(p, *image, columns);
     const auto down = opencv_taps(p.height, p.out_height, 1);

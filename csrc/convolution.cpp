@@ -274,8 +274,8 @@ bool is_valid_expansion(const Params& first, const Params& second) {
 // The minimum number of output rows of a depthwise convolution for which another thread is worth starting.
 constexpr int64_t kDepthwiseRows = 32;
 
-// Treats subnormal floats (below 1.2e-38) as zero in this thread, while it exists. Weight decay leaves such
-// values in the unused channels of trained models, and Intel CPUs compute with them many times more slowly.
+// Treats subnormal floats (below 1.2e-38) as zero in this thread, while it exists. Some trained models have
+// many such values, and Intel CPUs compute with them many times more slowly.
 class SubnormalsAsZero {
 #ifdef __x86_64__
   public:

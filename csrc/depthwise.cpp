@@ -36,6 +36,8 @@ struct DepthwiseRow {
             // Load each input once, and add it to every output whose window contains it.
             for (int i = 0; i < kSize; ++i, weight += kSize * channels) {
                 const float* const* pixels = lines[i] + x * kStride;
+                // Keep the compiler from copying these pointers to the stack before the loop over channels.
+                asm volatile("" : "+r"(pixels));
                 V factors[kSize];
                 ZOOFLEET_EACH(j, kSize) factors[j] = *reinterpret_cast<const V*>(weight + j * channels);
 #pragma GCC unroll 20
@@ -96,9 +98,11 @@ struct DepthwiseRow {
         // Copy the parameters, so that the compiler can keep them in registers across stores to the output.
         const Params p = params;
         const DepthwiseRow<0, 0> general{params, lines, width, weights, bias, target};
-        // The last vector may overlap the one before it, unless that has overwritten its residual.
+        // The last vector and the last pixels may overlap earlier ones, unless those have overwritten their
+        // residual.
         const bool may_overlap = p.in_channels >= W && target.residual != target.output;
         for (int64_t x = 0; x < width; x += kPixels) {
+            if (may_overlap && x) x = std::min(x, width - kPixels);
             int64_t c = 0;
             while ((c = convolve<W>(p, x, c)) < p.in_channels && may_overlap) c = p.in_channels - W;
             if constexpr (W > 8) c = convolve<8>(p, x, c);

@@ -316,7 +316,7 @@ ZOOFLEET_API int32_t zoofleet_conv_pack(const zoofleet_conv_params* params, cons
 // (batch, out_height, out_width, out_channels), which must not share any element with `input`. `packed` holds
 // the weights and bias from `zoofleet_conv_pack`. `residual` is NULL, or a skip connection with the output's
 // shape to add to the result; it may be the same array as `output`. The result does not depend on the number
-// of threads or on the other images in the batch.
+// of threads or on the other images in the batch. On x86-64, subnormal values count as zero.
 ZOOFLEET_API int32_t zoofleet_conv(const zoofleet_conv_params* params, const float* input,
                                    const float* packed, const float* residual, int32_t threads,
                                    float* output);

@@ -44,7 +44,7 @@ def random_geometry(method, lanes, rng):
     if method == "strided winograd":
         return Geometry(max(channels, 32), max(outputs, 32), 3, 2, rng.choice([1, 1, 0, 3]), 1, 1, lanes)
     if method == "pointwise":
-        return Geometry(channels, rng.choice([outputs, outputs, 4, 8, 36, 72, 112, 264]), 1, 1, 0, 1, 1, lanes)
+        return Geometry(channels, rng.choice([outputs, outputs, 4, 8, 24, 36, 72, 112, 264]), 1, 1, 0, 1, 1, lanes)
     size, stride = rng.choice([1, 1, 2, 3, 3, 5, 7]), rng.randint(2 if method == "pooled" else 1, 3)
     padding = rng.choice([size // 2, size // 2, 0, size])
     if method == "depthwise":
@@ -197,7 +197,7 @@ def test_subnormal_values_are_zero_only_inside_the_kernels(threads, monkeypatch)
 
 @pytest.mark.slow
 @pytest.mark.sanitizer
-@pytest.mark.timeout(3000)  # it needs up to ten minutes of CPU time, beside all other checks of CI
+@pytest.mark.timeout(3000)  # in CI, its long compilation shares the cores with all other checks
 def test_sanitizers_find_nothing(tmp_path):
     """Also with the random ONNX graphs, which read and write slices of wider tensors."""
     graphs = str(emulated.ROOT / "tests/worker/runtime/test_onnx_kernels.py")
@@ -219,6 +219,20 @@ def test_can_pool_agrees_with_the_kernels(channels, stride, groups):
     packed = pack_weights(torch.ones(8, channels // groups, 3, 3), None, geometry)
     with nullcontext() if can_pool(channels, stride, groups) else pytest.raises(InvalidArgumentError, match="pooling"):
         assert conv2d(torch.ones(1, channels, 8, 8), packed, geometry, pool=True).shape == (1, 8, 2, 2)
+
+
+@every_width
+@pytest.mark.parametrize("activation", ACTIVATIONS)
+def test_a_pointwise_pixel_has_the_same_result_in_every_kind_of_tile(lanes, activation):
+    generator = torch.Generator().manual_seed(0)
+    for outputs in (5, 3 * lanes, 5 * lanes, 168):
+        geometry = Geometry(19, outputs, 1, lanes=lanes)
+        shapes = (61, 19, 1, 1), (outputs, 19, 1, 1), (outputs,)
+        images, weight, bias = (torch.randn(shape, generator=generator) for shape in shapes)
+        whole, expected = both_results(images, weight, bias, geometry, activation)
+        torch.testing.assert_close(whole, expected, rtol=1e-4, atol=1e-4, check_dtype=False)
+        for count in (1, 2, 3, 4, 6, 8, 14, 52):
+            assert torch.equal(both_results(images[:count], weight, bias, geometry, activation)[0], whole[:count])
 
 
 SMALL = Geometry(3, 2, 3, 2)

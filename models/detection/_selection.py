@@ -206,10 +206,13 @@ def best_of_classes(scores: Tensor, *, count: int, threshold: float) -> tuple[Te
     # Fast path for the CPU: if no class of any image has more than `count` scores above the threshold, return all
     # scores above it and skip the slow per-class top-k below. The total number is a cheap first test of that condition.
     # On a GPU, these tests would wait for the device, which costs more than the top-k.
-    if not scores.is_cuda and int((above := scores > threshold).count_nonzero()) <= images * classes * count:
-        image, anchor, label = torch.where(above)
-        if int((image * classes + label).bincount(minlength=1).max()) <= count:
-            return image, anchor, label, scores[image, anchor, label]
+    if classes and not scores.is_cuda:
+        image, anchor = torch.where(~(scores.amax(dim=2) <= threshold))  # a maximum of NaN may hide a high score
+        if int((above := scores[image, anchor] > threshold).count_nonzero()) <= images * classes * count:
+            row, label = torch.where(above)
+            image, anchor = image[row], anchor[row]
+            if int((image * classes + label).bincount(minlength=1).max()) <= count:
+                return image, anchor, label, scores[image, anchor, label]
     # The best scores of each class, and their anchor indices: (images, classes, up to `count`).
     top, index = scores.transpose(1, 2).topk(min(count, anchors), dim=2)
     image, label, rank = torch.where(top > threshold)

@@ -361,6 +361,11 @@ def test_few_anchors_of_classes_are_all_found() -> None:
     assert [len(column) for column in best_of_classes(scores[:0], count=2, threshold=0.5)] == [0] * 4
 
 
+def test_a_nan_score_does_not_hide_another_class_of_its_anchor():
+    found = best_of_classes(torch.tensor([[[0.1, 0.2], [torch.nan, 0.75]]]), count=2, threshold=0.5)
+    assert [column.tolist() for column in found] == [[0], [1], [1], [0.75]]
+
+
 class _Still(nn.Module):
     """A backbone of two empty maps."""
 

@@ -116,7 +116,7 @@ def time_stage(model: onnx.ModelProto, stage: Stage, values: Mapping[str, np.nda
             if len(operators) > 1:  # a later operator may overwrite the input of an earlier one
                 own[name] = aligned_floats(value.size).reshape(arrays[name].shape)
             own[name][...] = value.transpose(0, 2, 3, 1)
-        if calls := list(stage._joined(operators, own)):
+        if calls := list(stage._joined(operators, own, {})):
             part = part_of(model, feed, [operators[-1].output])
             yield time_layer(part, feed, lambda calls=calls: [call() for call in calls], rounds)
 

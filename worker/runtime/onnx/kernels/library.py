@@ -6,7 +6,7 @@ Shapes: N images of H x W pixels, C input and K output channels.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -63,12 +63,35 @@ class PackedWeights:
     is_winograd: bool
 
 
+class Pointer(NamedTuple):
+    """A writable address in a step's arguments, and its offset in bytes from the start of its array."""
+
+    address: ctypes.c_void_p
+    offset: int
+
+
 class Step(NamedTuple):
     """A kernel that is bound to its arrays. The arrays are listed to keep their addresses valid."""
 
     kind: StepKind
     arguments: ConvStep | ctypes.Array[ConvStep] | Layer
     arrays: Sequence[np.ndarray | None]
+
+    def pointers_into(self, array: np.ndarray) -> Iterator[Pointer]:
+        """Yield the arguments that point into a contiguous array, so that another of its shape can replace it."""
+        arguments = self.arguments
+        if isinstance(arguments, Layer):
+            offsets = [
+                each.offset + Images.data.offset for each in (Layer.input, Layer.output, Layer.factor, Layer.term)
+            ]
+        else:
+            starts = range(0, ctypes.sizeof(arguments), ctypes.sizeof(ConvStep))
+            offsets = [
+                at + each.offset for at in starts for each in (ConvStep.input, ConvStep.residual, ConvStep.output)
+            ]
+        for address in (ctypes.c_void_p.from_buffer(arguments, at) for at in offsets):
+            if 0 <= (offset := (address.value or 0) - array.ctypes.data) < array.nbytes:
+                yield Pointer(address, offset)
 
 
 class Library:

@@ -2,21 +2,30 @@
 
 A *buffer* is an array (N, H, W, C) in that block, and each tensor is some of a buffer's channels. A slice is a view of
 its input. The inputs of a concatenation are written straight into its buffer, unless they already live in another one.
+The kernels use the caller's arrays instead of the buffers of the stage's inputs and outputs, if the layouts match.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import threading
-from collections import ChainMap
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
 from zoofleet.worker.runtime.onnx.kernels.binding import bound, bound_copy
-from zoofleet.worker.runtime.onnx.kernels.library import LINE_FLOATS, Library, Step, UnsupportedError, aligned_floats
-from zoofleet.worker.runtime.onnx.kernels.operators import Concat, Convolution, Operator, Size, Slice, output_size
+from zoofleet.worker.runtime.onnx.kernels.library import (
+    LINE_FLOATS,
+    Library,
+    Pointer,
+    Step,
+    UnsupportedError,
+    aligned_floats,
+)
+from zoofleet.worker.runtime.onnx.kernels.operators import Concat, Operator, Size, Slice, output_size
 
 _Call: TypeAlias = Callable[[], object]
 
@@ -35,13 +44,24 @@ class _Place(NamedTuple):
 
 
 class _Program(NamedTuple):
-    """The arrays of a stage's tensors, and the calls that compute them, except for the stage's stem.
+    """The arrays of a stage's tensors, and the calls that compute them.
 
-    Each call has the name of its guard, or an empty one.
+    Each call has the name of its guard, or an empty one. `pointers` has the calls' references to each movable buffer.
     """
 
     arrays: dict[str, np.ndarray]
     calls: Sequence[tuple[str, _Call]]
+    pointers: Mapping[str, Sequence[Pointer]]
+
+    def use(self, name: str, array: np.ndarray) -> bool:
+        """Point the calls at `array` for a tensor if possible, and otherwise at its buffer. Return True for `array`."""
+        if name not in self.pointers:
+            return False
+        fits = array.flags.c_contiguous and array.flags.aligned
+        start = (array if fits else self.arrays[name]).ctypes.data
+        for address, offset in self.pointers[name]:
+            address.value = start + offset
+        return fits
 
 
 class Workspace(threading.local):
@@ -84,12 +104,10 @@ class Stage:
         self._places = {name: _Place(name, 0) for name in self.inputs}
         for operator in operators:
             self._place(operator)
-        first, readers = operators[0], [name for operator in operators for name in operator.inputs]
-        is_stem = (
-            isinstance(first, Convolution) and self.inputs == [*first.inputs] and readers.count(self.inputs[0]) == 1
-        )
-        self._stem = operators[:1] if is_stem else []
-        """The first convolution, if nothing else reads the stage's input. It reads that input in place."""
+        # A guard is read from its buffer, and a buffer with several inputs or outputs must stay in one piece.
+        users = Counter(self._places[name].buffer for name in (*self.inputs, *outputs, *guards.values()))
+        self._movable = [name for name in (*self.inputs, *(() if guards else outputs)) if users[name] == 1]
+        """The inputs and outputs whose buffers the caller's arrays can replace."""
         self._allocations: dict[tuple[Size, ...], tuple[dict[str, Size], dict[str, int], int]] = {}
 
     def run(
@@ -108,26 +126,35 @@ class Stage:
                 raise UnsupportedError(f"{name!r:.80} is {array.dtype} {array.shape}")
         input_sizes = tuple((array.shape[1], array.shape[2]) for array in inputs)
         sizes, _, floats = self._allocate(input_sizes)
-        outputs = [np.empty((count, *sizes[name], self._channels[name]), np.float32) for name in self.outputs]
         step = max(_GROUP_FLOATS // floats, 1)
+        if lends and 0 < count <= step:
+            program = self._program(workspace, input_sizes, count)
+            views = [program.arrays[name] for name in self.outputs]
+            self._run_group(program, inputs, views, min_score)
+            return list(map(np.ascontiguousarray, views))
+        shapes = [(count, *sizes[name], self._channels[name]) for name in self.outputs]
+        outputs = [aligned_floats(math.prod(shape)).reshape(shape) for shape in shapes]
         for first in range(0, count, step):
             group = slice(first, min(first + step, count))
-            arrays, calls = self._program(workspace, input_sizes, group.stop - first)
-            given = {name: array[group] for name, array in zip(self.inputs, inputs, strict=True)}
-            for name, array in given.items():
-                if not (self._stem and array.strides == arrays[name].strides and array.flags.aligned):
-                    _copy(array, arrays[name])
-                    given[name] = arrays[name]
-            for call in self._joined(self._stem, ChainMap(given, arrays)):
-                call()
-            for guard, call in calls:
-                if not (guard and min_score and arrays[guard].max() < min_score):
-                    call()
-            if lends and count <= step:
-                return [np.ascontiguousarray(arrays[name]) for name in self.outputs]
-            for name, array in zip(self.outputs, outputs, strict=True):
-                array[group] = arrays[name]
+            program = self._program(workspace, input_sizes, group.stop - first)
+            self._run_group(program, [each[group] for each in inputs], [each[group] for each in outputs], min_score)
         return outputs
+
+    def _run_group(
+        self, program: _Program, inputs: Sequence[np.ndarray], outputs: Sequence[np.ndarray], min_score: float | None
+    ) -> None:
+        """Compute `outputs`. All arrays have the shapes of the program's own."""
+        arrays = program.arrays
+        for name, array in zip(self.inputs, inputs, strict=True):
+            if not program.use(name, array):
+                _copy(array, arrays[name])
+        copied = [pair for pair in zip(self.outputs, outputs, strict=True) if not program.use(*pair)]
+        for guard, call in program.calls:
+            if not (guard and min_score and arrays[guard].max() < min_score):
+                call()
+        for name, array in copied:
+            if array is not arrays[name]:
+                array[...] = arrays[name]
 
     def _place(self, operator: Operator) -> None:
         """Choose the place of an operator's output, and move the inputs of a concatenation into it if possible."""
@@ -198,14 +225,25 @@ class Stage:
             shape = count, *sizes[buffer], self._channels[buffer]
             whole = np.ndarray(shape, np.float32, workspace.memory, 4 * count * offsets[buffer])  # checks its bounds
             arrays[name] = whole[..., start : start + self._channels[name]]
-        groups = itertools.groupby(self._operators[len(self._stem) :], lambda each: self._guards.get(each.output, ""))
-        calls = [(guard, call) for guard, group in groups for call in self._joined(list(group), arrays)]
-        workspace.programs[key] = program = _Program(arrays, calls)
+        pointers: dict[str, list[Pointer]] = {name: [] for name in self._movable}
+        groups = itertools.groupby(self._operators, lambda each: self._guards.get(each.output, ""))
+        calls = [(guard, call) for guard, group in groups for call in self._joined(list(group), arrays, pointers)]
+        workspace.programs[key] = program = _Program(arrays, calls, pointers)
         return program
 
-    def _joined(self, operators: Sequence[Operator], arrays: Mapping[str, np.ndarray]) -> Iterator[_Call]:
-        """Yield the call that computes some operators, unless they need none."""
-        if steps := [step for operator in operators for step in self._steps(operator, arrays)]:
+    def _joined(
+        self, operators: Sequence[Operator], arrays: Mapping[str, np.ndarray], pointers: Mapping[str, list[Pointer]]
+    ) -> Iterator[_Call]:
+        """Yield the call that computes some operators, unless they need none. Add its references to `pointers`."""
+        steps = []
+        for operator in operators:
+            # Buffers share memory over time, so an address identifies one only among an operator's own.
+            buffers = pointers.keys() & {self._places[name].buffer for name in (*operator.inputs, operator.output)}
+            for step in self._steps(operator, arrays):
+                steps.append(step)
+                for name in buffers:
+                    pointers[name].extend(step.pointers_into(arrays[name]))
+        if steps:
             yield self._library.joined(steps)
 
     def _steps(self, operator: Operator, arrays: Mapping[str, np.ndarray]) -> Iterator[Step]:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-__all__ = ["candidates", "stacked"]
+__all__ = ["candidates", "stack_into", "stacked_shape"]
 
 
 def candidates(columns: np.ndarray, classes: int, min_score: float) -> np.ndarray:
@@ -25,13 +25,21 @@ def candidates(columns: np.ndarray, classes: int, min_score: float) -> np.ndarra
     return floats[:, :, is_kept]
 
 
-def stacked(parts: Sequence[np.ndarray]) -> np.ndarray:
-    """Join one output of several runs along the first axis. Runs with fewer anchors are padded with zeros."""
+def stacked_shape(parts: Sequence[np.ndarray]) -> tuple[int, ...]:
+    """Return the shape of one output of several runs, joined along the first axis."""
     if len(parts) == 1:
-        return parts[0]
-    shape = sum(map(len, parts)), *parts[0].shape[1:-1], max(part.shape[-1] for part in parts)
-    joined, start = np.zeros(shape, parts[0].dtype), 0
+        return parts[0].shape
+    return sum(map(len, parts)), *parts[0].shape[1:-1], max(part.shape[-1] for part in parts)
+
+
+def stack_into(parts: Sequence[np.ndarray], joined: np.ndarray) -> None:
+    """Write the parts to an array of their `stacked_shape`. Runs with fewer anchors are padded with zeros."""
+    if len(parts) == 1:
+        joined[...] = parts[0]
+        return
+    start = 0
     for part in parts:
-        joined[start : start + len(part), ..., : part.shape[-1]] = part
+        rows = joined[start : start + len(part)]
+        rows[..., : part.shape[-1]] = part
+        rows[..., part.shape[-1] :] = 0
         start += len(part)
-    return joined

@@ -16,13 +16,14 @@ import signal
 import socket
 import sys
 import threading
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import numpy as np
 import psutil
 
-from zoofleet.worker.runtime.onnx.candidates import candidates, stacked
+from zoofleet.worker.runtime.onnx.candidates import candidates, stack_into, stacked_shape
 from zoofleet.worker.runtime.onnx.cuda_libraries import CANNOT_LOAD, missing_libraries
 from zoofleet.worker.runtime.onnx.first_token import FirstTokenSession, keep_first_token
 from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
@@ -144,28 +145,34 @@ def _run(session: Session, area: mmap.mmap, request: dict[str, Any], anchors: An
         if request["is_bytes"]:
             images = np.ndarray((count, height, width, 3), np.uint8, area, TABLE_BYTES)
             table = np.ndarray(768, np.float32, area)
-        outputs = session.run(images, request["outputs"], table, bgr=request["bgr"], min_score=request["min_score"])
+        runs = [session.run(images, request["outputs"], table, bgr=request["bgr"], min_score=request["min_score"])]
     else:
         batches = np.split(images, count) if request["is_single"] else [images]
         runs = [_run_on_cpu(session, batch, request, anchors) for batch in batches]
-        outputs = list(map(stacked, zip(*runs, strict=True)))
     seconds = session.clock() - began
-    if not all(isinstance(output, np.ndarray) and output.dtype.kind in "biuf" for output in outputs):
+    outputs = list(zip(request["outputs"], zip(*runs, strict=True), strict=True))
+    return {"outputs": _write(outputs, area), "seconds": seconds, "kernels": getattr(session, "report", None)}
+
+
+def _write(outputs: Sequence[tuple[str, Sequence[Any]]], area: mmap.mmap) -> list[tuple[tuple[int, ...], str, int]]:
+    """Join the parts of each named output in the shared memory. Return each output's shape, type and byte offset."""
+    if not all(isinstance(part, np.ndarray) and part.dtype.kind in "biuf" for _, parts in outputs for part in parts):
         raise TypeError("an output is not a tensor of numbers")
-    if sum(4 * output.size + _ALIGNMENT for output in outputs) > AREA_BYTES:
+    if sum(4 * math.prod(stacked_shape(parts)) + _ALIGNMENT for _, parts in outputs) > AREA_BYTES:
         raise MemoryError
     start, described = 0, []
-    for name, output in zip(request["outputs"], outputs, strict=True):
-        if output.dtype.kind in "iu" and output.size and max(int(output.max()), -int(output.min())) > _MAX_INTEGER:
+    for name, parts in outputs:
+        integers = (part for part in parts if part.dtype.kind in "iu" and part.size)
+        if any(max(int(part.max()), -int(part.min())) > _MAX_INTEGER for part in integers):
             raise ValueError(
                 f"{name!r:.80} has integers beyond {_MAX_INTEGER}, which float32 would round; leave it out with "
                 "--output-names"
             )
-        dtype = output.dtype if output.itemsize < 8 else np.dtype(np.float32)
-        np.ndarray(output.shape, dtype, area, start)[...] = output
-        described.append((output.shape, dtype.name, start))
-        start += -(-output.size * dtype.itemsize // _ALIGNMENT) * _ALIGNMENT
-    return {"outputs": described, "seconds": seconds, "kernels": getattr(session, "report", None)}
+        joined = np.ndarray(stacked_shape(parts), parts[0].dtype if parts[0].itemsize < 8 else np.float32, area, start)
+        stack_into(parts, joined)
+        described.append((joined.shape, joined.dtype.name, start))
+        start += -(-joined.nbytes // _ALIGNMENT) * _ALIGNMENT
+    return described
 
 
 def _failure(error: Exception, *, is_on_gpu: bool) -> dict[str, Any]:

@@ -56,8 +56,8 @@ class BoxScores:
         self._outputs, self._recipe, self._size, self._steps = outputs, config.onnx or OnnxRecipe(), size, steps
         self.name, scores = self._names()
         self.is_normalized = layouts.within(outputs[self.name], -_MAX_FRACTION, _MAX_FRACTION)
-        rows = steps("Concat", *self._centers_and_sizes(), self._class_scores(scores), axis=2)
-        steps.outputs[self.name] = steps("Transpose", rows, perm=[0, 2, 1])
+        # The anchors become the last axis first, because ONNX Runtime is slow on rows of only a few values.
+        steps.outputs[self.name] = steps("Concat", *self._centers_and_sizes(), self._class_scores(scores), axis=1)
 
     def _refusal(self, reason: str) -> InvalidArgumentError:
         return layouts.refusal(self._outputs, self._recipe, reason)
@@ -96,11 +96,12 @@ class BoxScores:
                 "its boxes for a test image are not corners; they may be centers and sizes, or offsets from anchors"
             )
         corners = add("Cast", add.take(self.name, 0, axis=2) if boxes.ndim == 4 else self.name, to=FLOAT)
+        corners = add("Transpose", corners, perm=[0, 2, 1])
         if self.is_normalized:
-            corners = add("Mul", corners, add.floats(self._size[::-1] * 2))
+            corners = add("Mul", corners, add.floats([[side] for side in self._size[::-1] * 2]))
         unit = "from 0 to 1" if self.is_normalized else "in pixels"
         self.notes.append(f"{self.name!r:.80} is read as left, top, right and bottom, {unit}")
-        first, second = add.take(corners, [0, 1], axis=2), add.take(corners, [2, 3], axis=2)
+        first, second = add.take(corners, [0, 1], axis=1), add.take(corners, [2, 3], axis=1)
         return add("Mul", add("Add", first, second), add.floats(0.5)), add("Sub", second, first)
 
     def _class_scores(self, name: str) -> int:
@@ -124,7 +125,7 @@ class BoxScores:
             self.notes.append(f"the {'first' if min(columns) else 'last'} column of {name!r:.80} is the background")
             is_ultraface = (anchors, count) == (ultraface_anchors(*self._size), 2)
             self.family = ("UltraFace", 0.3) if is_ultraface else ("SSD", 0.45)
-        return add.take(value, columns, axis=2)
+        return add.take(add("Transpose", value, perm=[0, 2, 1]), columns, axis=1)
 
     def _class_columns(self, count: int, background: int | None) -> list[int]:
         """Return each category's column among `count`, given the column that behaves like a background, if any."""

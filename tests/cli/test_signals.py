@@ -22,6 +22,23 @@ with interrupted_by_signals():
         print("saved", flush=True)
 """
 
+IN_ANY_COMMAND = """
+import signal, sys, time
+from zoofleet._cli import app, doctor
+
+class Finalized:
+    def __del__(self):
+        signal.raise_signal(signal.SIGINT)
+
+def command():
+    Finalized()
+    time.sleep(30)
+
+command.__name__, doctor.doctor = "doctor", command
+sys.argv = ["zoofleet", "doctor"]
+app()
+"""
+
 AT_EXIT = """
 import atexit, signal, sys
 from zoofleet._cli import app
@@ -40,6 +57,10 @@ def run(program):
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, -signal.SIGTERM), (signal.SIGINT, 0)])
 def test_a_signal_that_arrives_in_a_finalizer_is_not_lost(number, code):
     assert run(IN_FINALIZER.format(number=int(number), seconds=30)) == (code, "saved\n", "")
+
+
+def test_ctrl_c_in_a_finalizer_ends_a_command_that_handles_no_signals():
+    assert run(IN_ANY_COMMAND) == (130, "", "")
 
 
 def test_ctrl_c_is_not_sent_again_after_the_command_has_ended():

@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import typer
 
 from zoofleet._cli.help import Root
-from zoofleet._cli.signals import exit_quietly_on_interrupt
+from zoofleet._cli.signals import exit_quietly_on_interrupt, interrupted_by_signals
 from zoofleet._launcher import importing, skip_final_collection
 from zoofleet._media.image.quiet import quiet_pillow
 from zoofleet._terminal.console import print_error
@@ -175,7 +175,8 @@ def app() -> None:
     skip_final_collection()
     named = [name for name in sys.argv[1:2] if name in _PANEL_OF]
     try:
-        _build(named or _PANEL_OF)(arguments)
+        with interrupted_by_signals(()):  # only resends a Ctrl-C that Python has discarded
+            _build(named or _PANEL_OF)(arguments)
     except (ZoofleetError, OSError) as error:
         print_error(str(error), getattr(error, "__notes__", ()))
         sys.exit(1)

@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
@@ -17,8 +17,8 @@ _RETRY_SECONDS: Final = 0.05
 
 
 @contextmanager
-def interrupted_by_signals() -> Iterator[None]:
-    """Raise KeyboardInterrupt in the block on SIGTERM or SIGHUP, and end the process by that signal afterwards.
+def interrupted_by_signals(signals: Sequence[int] = _SIGNALS) -> Iterator[None]:
+    """Raise KeyboardInterrupt in the block on one of `signals`, and end the process by that signal afterwards.
 
     A signal that is ignored, as under `nohup`, stays ignored. If Python discards a signal's KeyboardInterrupt, the
     signal is sent again. That includes Ctrl-C.
@@ -59,17 +59,17 @@ def interrupted_by_signals() -> Iterator[None]:
             report_unraisable(unraisable)
 
     is_main = threading.current_thread() is threading.main_thread()
-    handled = [number for number in _SIGNALS if is_main and signal.getsignal(number) == signal.SIG_DFL]
+    handled = [number for number in signals if is_main and signal.getsignal(number) == signal.SIG_DFL]
     for number in handled:
         signal.signal(number, interrupt)
-    if handled:
+    if is_main:
         sys.unraisablehook = retry_if_lost
     try:
         yield
     finally:
         for retry in retries:
             retry.cancel()
-        if handled:
+        if is_main:
             sys.unraisablehook = report_unraisable
         for number in handled:
             signal.signal(number, signal.SIG_DFL)

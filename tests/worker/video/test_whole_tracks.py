@@ -94,6 +94,29 @@ def test_an_object_that_comes_into_view_has_crossed_a_line_at_the_edge():
     assert kinds(person(20, 1, 9)) == kinds(person(200, 1, 4, 100)) == kinds(person(20, 0, 4, 100)) == []
 
 
+@pytest.mark.parametrize("is_reversed", [False, True])
+@pytest.mark.parametrize("edge", ["left", "right", "bottom"])
+def test_a_line_exactly_on_an_edge_counts_both_ways_however_it_is_drawn(edge, is_reversed):
+    def visitor(time):
+        way = 200 - 100 * abs(time - 3)
+        x, y = {"left": (20 + way, 500), "right": (980 - way, 500), "bottom": (500, 1000 - way)}[edge]
+        return person(x, 1, 5, y=y)(time)
+
+    ends = {"left": [(0, 1), (0, 0)], "right": [(1, 0), (1, 1)], "bottom": [(1, 1), (0, 1)]}[edge]
+    step = -1 if is_reversed else 1
+    options = VideoTask(Detect("ssd300_vgg16"), lines=[Line("edge", *ends[::step])]).to_proto()
+    assert [kind for kind, _ in run([visitor], options, rate=10)[0]] == ["in", "out"][::step]
+
+
+def test_an_object_that_leaves_a_zone_before_it_is_confirmed_has_visited_it():
+    door = VideoTask(Detect("ssd300_vgg16"), zones=[Zone.parse("door=0,0,0.055,0,0.055,1,0,1")]).to_proto()
+    assert run([person(20, 2, 6, 80)], door, rate=10)[0] == [("enter", 2.4), ("exit", 2.4)]
+    assert run([person(545, 2, 4, -200)], RIGHT, rate=10)[0] == [("enter", 2.2), ("exit", 2.2)]
+    flicker, at_start, fragment = person(20, 2, 2.8, 80), person(20, 0, 4, 80), person(535, 2, 6, -80)
+    assert run([flicker], door, rate=10)[0] == run([at_start], door, rate=10)[0] == []
+    assert run([fragment], RIGHT, rate=10)[0] == []
+
+
 @pytest.mark.parametrize("returned", [560, 595])
 def test_an_object_that_was_hidden_in_most_of_a_zone_has_visited_it(returned):
     zone = VideoTask(Detect("ssd300_vgg16"), zones=[Zone.parse("middle=0.4,0,0.6,0,0.6,1,0.4,1")]).to_proto()

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from zoofleet._video.tracking.counting import FIRST_MARGIN, CountedFrame, Counter, Sighting
-from zoofleet._video.tracking.geometry import Polygon, Segment, edge_points, exit_point, position_of
+from zoofleet._video.tracking.geometry import BEYOND_EDGE, Polygon, Segment, edge_points, exit_point, position_of
 from zoofleet._video.tracking.objects import SPLIT_SECONDS, CountedObject, Side, Visit, margin_of
 from zoofleet._video.tracking.tracker import Step
 from zoofleet._video.values.votes import vote_of
@@ -27,6 +27,9 @@ below `_PART_SHAPE`, of the last box's. The restored height is multiplied by `_H
 
 _LEFT_EDGE_SHARE: Final = 0.5
 """An object has come into view once its box is this fraction of its own size away from the frame's edge."""
+
+_START_SECONDS: Final = 1.0
+"""An object that appears this early in a video may have been in view before the video began."""
 
 _MAX_DELAY_SECONDS: Final = 30.0
 
@@ -182,7 +185,8 @@ class DecidingCounter(Counter):
             side = found.sides[name] = Side(across, along, inner)
             edges = edge_points(box, self._size, self._is_centered) if time > max(self.resuming_until, 0.0) else []
             side.is_from_edge = any(_is_crossed(line, side, each) for each in edges)
-            if side.is_from_edge or any(abs(line.place_of(*each)[0]) > margin for each in edges):
+            behind = min(margin, abs(across) + BEYOND_EDGE / 2)  # an edge this far from the line shows the side
+            if side.is_from_edge or any(abs(line.place_of(*each)[0]) > behind for each in edges):
                 side.inner = across > 0.0
         elif side.is_from_edge and side.inner == (across > 0.0) and not self._is_at_edge(line, side, box):
             side.move(across, along)
@@ -222,7 +226,8 @@ class DecidingCounter(Counter):
             side.inner, side.is_clear = inside or None, False
         if inside == (depth >= 0.0):
             side.frames = 0
-            if not side.is_clear and (depth < -margin or depth > min(margin, polygon.reachable)):
+            is_outside = depth < -margin and not found.visits[name].is_deep  # a brief visit may await its decision
+            if not side.is_clear and (is_outside or depth > min(margin, polygon.reachable)):
                 side.change(is_clear=True)
         elif inside and side.settles(self._when) and found.is_confirmed:
             now, self._when = self._when, side.since
@@ -238,11 +243,26 @@ class DecidingCounter(Counter):
     def _depart(self, name: str, found: CountedObject, polygon: Polygon, *, is_clear: bool) -> None:
         visit, side = found.visits[name], found.sides.get(name)
         has_come_in = side is not None and side.is_clear and not side.inner
-        if has_come_in and is_clear and visit.is_deep and not visit.inside:  # it has passed through, perhaps hidden
+        if not (is_clear and visit.is_deep and not visit.inside):
+            super()._depart(name, found, polygon, is_clear=is_clear)
+        elif has_come_in or polygon.depth(*position_of(found.origin, self._is_centered)) < 0.0:
+            self._enter(name, found)  # it has passed through, perhaps hidden
+            self._exit(name, found)
+        elif found.is_confirmed:
+            self._decide_brief_visit(name, found)
+
+    def _decide_brief_visit(self, name: str, found: CountedObject) -> None:
+        """Count or drop the visit of an object that appeared inside a zone, and left it before it was confirmed.
+
+        A slow object counts only if it has come into view there. Otherwise, its visit is the end of an earlier one.
+        """
+        is_new = found.appeared > max(self.resuming_until, _START_SECONDS)
+        if found.has_moved or (is_new and edge_points(found.origin, self._size, is_centered=True)):
+            now, self._when = self._when, max(found.visits[name].last, self._time - _MAX_DELAY_SECONDS)
             self._enter(name, found)
             self._exit(name, found)
-        else:
-            super()._depart(name, found, polygon, is_clear=is_clear)
+            self._when = now
+        found.visits[name] = Visit()
 
     def _enter(self, name: str, found: CountedObject) -> None:
         found.sides[name] = Side(1.0, 0.0, inner=True, between_ends=True)

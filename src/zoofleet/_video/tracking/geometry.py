@@ -11,6 +11,7 @@ from typing import Final
 from zoofleet.v1 import vision_pb2
 
 __all__ = [
+    "BEYOND_EDGE",
     "Polygon",
     "Segment",
     "center_of",
@@ -24,6 +25,9 @@ __all__ = [
     "sides_of",
     "touching",
 ]
+
+BEYOND_EDGE: Final = 1.0
+"""An object that is out of view counts as this many pixels outside the frame, and so past a line on its edge."""
 
 _EDGE_SHARE: Final = 0.1
 """A box touches the frame's edge if it is within this fraction of its own width or height from it."""
@@ -63,7 +67,7 @@ def exit_point(
     for axis, (speed, side) in enumerate(zip(velocity, sides_of(box), strict=False)):
         room = size[axis] - box[axis + 2] if speed > 0 else box[axis]
         if room <= _EDGE_SHARE * side and abs(speed) >= max(room + side / 2, abs(velocity[1 - axis]) / 2):
-            point[axis] = size[axis] if speed > 0 else 0.0
+            point[axis] = size[axis] + BEYOND_EDGE if speed > 0 else -BEYOND_EDGE
             return point[0], point[1]
     return None
 
@@ -71,14 +75,18 @@ def exit_point(
 def edge_points(
     box: Sequence[float], size: tuple[int, int], is_centered: bool, share: float = _EDGE_SHARE
 ) -> list[tuple[float, float]]:
-    """Return the anchor point of a box, moved to each edge of a (W, H) frame within `share` of the box's size.
+    """Return the anchor point of a box, moved past each edge of a (W, H) frame within `share` of the box's size.
 
-    Only edges at which clipping moves the anchor point inwards are included.
+    The top edge is left out for a bottom anchor, because a tall object can touch it anywhere in the frame.
     """
     (x, y), (width, height) = position_of(box, is_centered), sides_of(box)
-    rooms = {(0.0, y): box[0] / width, (size[0], y): (size[0] - box[2]) / width}
+    rooms = {
+        (-BEYOND_EDGE, y): box[0] / width,
+        (size[0] + BEYOND_EDGE, y): (size[0] - box[2]) / width,
+        (x, size[1] + BEYOND_EDGE): (size[1] - box[3]) / height,
+    }
     if is_centered:
-        rooms |= {(x, 0.0): box[1] / height, (x, size[1]): (size[1] - box[3]) / height}
+        rooms[x, -BEYOND_EDGE] = box[1] / height
     return [point for point, room in rooms.items() if room <= share]
 
 

@@ -178,6 +178,21 @@ def test_a_repeated_run_only_adds_what_is_missing(photos, options):
     assert "labels of 4 images are from another model" in add("photos", f"{options} --score-threshold 0.3")
 
 
+def test_renamed_inputs_keep_their_images_and_corrected_labels(photos):
+    add("photos")
+    write("d/labels/none.txt", "1 0.5 0.5 0.2 0.2\n")
+    before = files("d")
+    Path("photos/both.png").rename("photos/2.png")
+    Path("photos/none.png").rename("photos/both.png")
+    for _ in range(2):
+        add("photos")
+        assert files("d") == before
+    assert Path("d/labels/none.txt").read_text() == "1 0.5 0.5 0.2 0.2\n"
+    shutil.copy("photos/2.png", "photos/copy.png")
+    add("photos/copy.png")
+    assert files("d") - before == {"images/copy.png", "labels/copy.txt"}
+
+
 def test_moved_images_are_not_copied_again(photos):
     add("photos")
     for folder in ("images", "labels"):

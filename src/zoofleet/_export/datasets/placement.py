@@ -6,9 +6,10 @@ import hashlib
 import os
 import unicodedata
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import chain, count
 from pathlib import Path, PurePosixPath
 
@@ -42,11 +43,13 @@ class Placement:
         self._placed: set[str] = set()
         self._by_source = defaultdict[str, list[str]](list)
         self._by_file = defaultdict[tuple[str, str], list[str]](list)
+        self._by_content = defaultdict[str, list[str]](list)
         self._unknown_by_size = defaultdict[int, list[str]](list)
         self._unknown_by_content = defaultdict[Checksum, list[str]](list)
         for name, origin in origins.items():
             self._by_source[origin.source].append(name)
             self._by_file[Path(origin.original).name, origin.content].append(name)
+            self._by_content[origin.content].append(name)
         for name in sorted(self.present - origins.keys()):
             with suppress(FileNotFoundError):  # a broken link
                 self._unknown_by_size[(folder / name).stat().st_size].append(name)
@@ -71,8 +74,9 @@ class Placement:
         """Return the image of each input by its source. `root` and `share` are as in `DatasetWriter`."""
         names = {each.source: name for each in inputs if (name := self._in_place(each))}
         outside = [each for each in inputs if each.source not in names]
+        renamed_image = partial(self._renamed_image, {each.source for each in outside})
         # Each step sees all inputs before the next one, so that an input's duplicate cannot take its image.
-        for find in (self._own_image, self._equal_image, self._deleted_image):
+        for find in (self._own_image, self._equal_image, self._deleted_image, renamed_image):
             for each in outside:
                 if each.source not in names and (name := next((n for n in find(each) if n not in self._placed), "")):
                     earlier = self.origins.get(name) or replace(each, is_copy=bool(self._by_source[each.source]))
@@ -119,6 +123,14 @@ class Placement:
             is_own = earlier.source == origin.source or not Path(earlier.original).exists()
             fits = earlier.content == origin.content or not layout.has_label(name)
             if is_own and fits and name not in self.present and name.startswith(folders):
+                yield name
+
+    def _renamed_image(self, sources: Container[str], origin: Origin) -> Iterator[str]:
+        """Yield the images with an input's content whose own input is gone, or is one of `sources` and has changed."""
+        names = self._by_content[origin.content]
+        while names:  # each image is offered once, so that many identical files take linear time
+            earlier = self.origins[name := names.pop()]
+            if name in self.present and (earlier.source in sources or not os.path.lexists(earlier.original)):
                 yield name
 
     def _new_names(self, new: Sequence[Origin], top: str, share: float) -> dict[str, str]:

@@ -187,7 +187,7 @@ class DatasetWriter:
             (of_others, "the labels of {} are from another model or other options, and stay as they are: {}"),
             (placement.changed, "the inputs of {} have changed; the earlier versions stay, and the new ones are {}"),
             (placement.outdated, "the files of {} have changed since they were labelled, and keep their labels: {}"),
-            (restored, "copied {} that the dataset no longer had: {}; to keep an image out, remove it from the inputs"),
+            (restored, "copied {} missing from the dataset: {}; to keep an image out, remove it from the inputs"),
             (unlabelled, "the dataset has {} without a label: {}; to label them, pass these files as the inputs"),
         ):
             if images:

@@ -160,6 +160,11 @@ class Advice:
                 "If training used them, add --resize-size (the side before a crop, such as 256) and --interpolation "
                 "bicubic. To name the classes, add --categories with a file, or with imagenet."
             )
+        if {"mean", "resize_mode"} & needed.keys() and not self.found.preprocessing.interpolation:
+            lines.append(
+                "To resize like cv2.resize, without antialiasing, add --interpolation bilinear-opencv. If the model "
+                "takes BGR, add --bgr."
+            )
         return lines
 
 

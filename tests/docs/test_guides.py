@@ -295,15 +295,16 @@ def test_detection(home: tuple[Path, Up]) -> None:
 
 
 @pytest.mark.cluster
-def test_crops_cut_outs_and_blurring(home: tuple[Path, Up], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("masks", [True, False])
+def test_crops_cut_outs_and_blurring(home, tmp_path, monkeypatch, masks):
     (tmp_path / "photos" / "sub").mkdir(parents=True)
     image, exif = Image.new("RGB", (400, 300)), Image.Exif()
     image.save(tmp_path / "photos/a.jpg")
     ImageDraw.Draw(image).rectangle((240, 30, 360, 150), fill="red")
     exif[0x0112] = 6  # as a phone stores a turned photo
     image.rotate(90, expand=True).save(tmp_path / "photos/sub/a.jpg", exif=exif)
-    (path := tmp_path / "masks.onnx").write_bytes(graphs.yolo(masks=True))
-    monkeypatch.setitem(MODELS, "maskrcnn_resnet50_fpn", model := "onnx_detector@masks")
+    (path := tmp_path / "masks.onnx").write_bytes(graphs.yolo(masks=masks))
+    monkeypatch.setitem(MODELS, "maskrcnn_resnet50_fpn", model := f"onnx_detector@{'masks' if masks else 'boxes'}")
     with Client(home[1].address) as client:
         client.add_weights(model, path, onnx=OnnxRecipe("yolo"), preprocessing=graphs.SQUASH, categories=graphs.COLORS)
     run("docs/tasks.md#crops-cut-outs-and-blurring", tmp_path, home[1])

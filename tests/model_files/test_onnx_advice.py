@@ -37,7 +37,7 @@ ADVICE = {
     "DETR": ("100,92 100,4", "LAYOUT is detr, detr-sigmoid or boxes-scores"),
     "YOLOv6": ("2100,85", "LAYOUT is yolo or yolox"),
     "two heads": ("84,2100 84,2100", "--outputs yolo --output-names NAME.*NAME is a or b"),
-    "SegFormer": ("19,80,80", "onnx_segmenter@own .* --outputs label-map"),
+    "SegFormer": ("19,80,80", "onnx_segmenter@own .* --outputs label-map.*bilinear-opencv.*--bgr"),
     "tokens": ("401,384", "onnx_classifier@own .* --outputs class-token"),
     "two vectors": ("2 8", "LAYOUT is logits, probabilities or embedding.*NAME is a or b"),
 }

@@ -285,6 +285,16 @@ def test_a_detector_of_the_zoo_gives_boxes_in_the_pixels_of_a_large_video(client
     np.testing.assert_allclose(found, 4 * np.array(sorted(tuple(each.box) for each in drawn.instances)), atol=30)
 
 
+@pytest.mark.quick
+def test_a_classifier_of_the_zoo_gives_each_photo_its_own_probabilities(client):
+    for category in range(6):
+        Image.fromarray(world.portrait(5, category=category).frame(0).image).save(f"{category}.png")
+    succeeds("submit *.png -m mobilenet_v3_small@SHAPES_V1 --top-k 8 --no-annotate --out out")
+    rows = stored_rows("folder")
+    assert [row["labels"][0] for row in rows] == list(range(6))
+    assert [sum(row["scores"]) for row in rows] == pytest.approx([1] * 6, abs=1e-4)
+
+
 REGIONS = "--line door=0.5,1,0.5,0 --line gate=0.6,0.6,0.6,0.9 --zone hall=0.45,0,0.7,0,0.7,0.5,0.45,0.5"
 
 

@@ -1,4 +1,4 @@
-"""What pods say when something is wrong around them, as docs/kubernetes.md quotes it."""
+"""What pods say when something is wrong around them, as docs/kubernetes-reference.md quotes it."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from zoofleet._catalog.download import fetch
 from zoofleet.errors import InvalidArgumentError, WeightsUnavailableError
 from zoofleet.worker.runtime.device.devices import find_device
 
-GUIDE = (Path(__file__).parents[2] / "docs" / "kubernetes.md").read_text(encoding="utf-8")
+REFERENCE = (Path(__file__).parents[2] / "docs" / "kubernetes-reference.md").read_text(encoding="utf-8")
 
 
 def quoted(error: BaseException) -> bool:
-    """Whether the guide has an error, with … for what differs."""
-    quotes = re.findall("`([^`\n]+)`", GUIDE)
+    """Whether the reference has an error, with … for what differs."""
+    quotes = re.findall("`([^`\n]+)`", REFERENCE)
     return any(re.fullmatch(re.escape(quote).replace("…", ".+"), str(error)) for quote in quotes)
 
 

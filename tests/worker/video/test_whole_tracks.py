@@ -175,3 +175,25 @@ def test_a_camera_keeps_a_pending_crossing_in_a_state_that_release_0_9_accepts()
     ((result, _),) = frames([], 1, 1)
     resumed.follow(result, 60)
     assert [event.delay_seconds for event in result.detections.counts.events] == [60]
+
+
+def test_a_new_car_with_a_weak_box_does_not_jump_to_the_car_behind_it():
+    def car(x, start, end, score):
+        return person(x, start, end, 250, size=(60, 40), category="car", score=score)
+
+    ahead, behind = [car(540, 1, 1, 0.8), car(590, 1.2, 2, 0.3)], car(470, 1.2, 2, 0.8)
+    assert [kind for kind, _ in run([*ahead, behind])[0]] == ["in"]
+
+
+def test_a_walker_who_is_half_hidden_by_a_companion_still_crosses():
+    companion = person(425, 0, 4, 50, y=520, size=(70, 130))
+    walker = [person(400, 0, 1, 50), person(455, 1.1, 4, 50, score=0.3)]
+    assert [kind for kind, _ in run([companion, *walker], rate=30)[0]] == ["in", "in"]
+
+
+def test_coming_in_from_the_side_does_not_cross_a_line_at_the_bottom():
+    def visitor(time):
+        return person(10, 1, 5, 50, y=995 - 50 * (time - 1))(time)
+
+    options = VideoTask(Detect("ssd300_vgg16"), lines=[Line.parse("bottom=0,1,1,1")]).to_proto()
+    assert run([visitor], options)[0] == []

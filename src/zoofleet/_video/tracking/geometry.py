@@ -77,14 +77,16 @@ def edge_points(
 ) -> list[tuple[float, float]]:
     """Return the anchor point of a box, moved past each edge of a (W, H) frame within `share` of the box's size.
 
-    The top edge is left out for a bottom anchor, because a tall object can touch it anywhere in the frame.
+    The top edge is left out for a bottom anchor, because a tall object can touch it anywhere in the frame. So is the
+    bottom edge if a side is nearer, because the object has then come from that side.
     """
     (x, y), (width, height) = position_of(box, is_centered), sides_of(box)
     rooms = {
         (-BEYOND_EDGE, y): box[0] / width,
         (size[0] + BEYOND_EDGE, y): (size[0] - box[2]) / width,
-        (x, size[1] + BEYOND_EDGE): (size[1] - box[3]) / height,
     }
+    if (below := (size[1] - box[3]) / height) <= min(rooms.values()) or is_centered:
+        rooms[x, size[1] + BEYOND_EDGE] = below
     if is_centered:
         rooms[x, -BEYOND_EDGE] = box[1] / height
     return [point for point, room in rooms.items() if room <= share]

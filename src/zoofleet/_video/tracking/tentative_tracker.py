@@ -26,6 +26,9 @@ _PATIENCE_SECONDS: Final = 0.5
 """A tentative track ends once it has had no box for this long, and has been missed in two frames. So does the
 track of an object that was leaving the frame."""
 
+_BLINK_SECONDS: Final = 0.25
+"""For this long after its last box, a track continues with a weak box in its predicted place, even behind a neighbor."""
+
 _TRAIL_SECONDS: Final = 30.0
 """The maximum age of a trail's boxes, which bounds the delay of events. A full trail loses its older half."""
 
@@ -124,17 +127,35 @@ class TentativeTracker(ObjectTracker):
             # Such a box begins a track, which gets the id back unless it moves the opposite way.
             if _has_paused(self.tracks[row], frame.corners[pairs[row]], frame.time, self._velocity(row)):
                 del pairs[row]
-        can_match = len(pairs) < min(len(self.tracks), len(high) + len(low)) and not self.had_gap
-        if can_match:
-            self._match_jumps(frame, pairs, high)
-            if low and any(track.track_id and row not in pairs for row, track in enumerate(self.tracks)):
-                self._match_weak(frame, pairs, low)
+        if low and not self.had_gap:
+            self._match_lost(frame, pairs, low)
         weak = _separate_boxes(frame, {*high, *pairs.values()}, low) if low else []
-        if weak and can_match:
-            if rows := [row for row, track in enumerate(self.tracks) if row not in pairs and not track.track_id]:
-                pairs |= best_pairs(self._fits(frame, weak, rows), rows, weak)
-            self._match_jumps(frame, pairs, weak)
+        if weak and not self.had_gap:
+            self._match_unnamed(frame, pairs, high + weak)
+        if len(pairs) < len(self.tracks) and not self.had_gap:
+            self._match_jumps(frame, pairs, high + weak)
         return pairs, weak
+
+    def _match_lost(self, frame: Frame, pairs: dict[int, int], low: list[int]) -> None:
+        """Add to `pairs` the unmatched tracks with ids that one of the weak boxes `low` continues."""
+        lost = {row: track for row, track in enumerate(self.tracks) if track.track_id and row not in pairs}
+        if rows := [row for row, each in lost.items() if each.missed > 1 and frame.time - each.seen <= _BLINK_SECONDS]:
+            places = sorted(set(low).difference(pairs.values()))
+            pairs |= best_pairs(self._overlaps(frame, rows, places), rows, places)
+        if lost:
+            self._match_weak(frame, pairs, low)
+
+    def _match_unnamed(self, frame: Frame, pairs: dict[int, int], places: list[int]) -> None:
+        """Match the tracks without ids again, with the boxes `places` of any score.
+
+        Their motion is still uncertain. If high scores came first, a track whose own box is weak would take the box of
+        the next object, and could cross a line the wrong way.
+        """
+        if rows := [row for row, track in enumerate(self.tracks) if not track.track_id]:
+            for row in rows:
+                pairs.pop(row, None)
+            places = sorted(set(places).difference(pairs.values()))
+            pairs |= best_pairs(self._fits(frame, places, rows), rows, places)
 
     def _may_jump(self, track: Track, score: float) -> bool:
         """Also allow jumps from and to a weak box. The track then needs a third box on the same course."""

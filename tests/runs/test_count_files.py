@@ -151,3 +151,21 @@ def test_a_video_without_a_clock_among_recordings_is_named(clip):
     command(f"video other.mp4 -m {DETECTOR} {REGIONS} --no-annotate")
     ended = command(f"submit clip.mp4 -m {DETECTOR} {REGIONS} --start-time 2027-03-01T08:20")
     assert "start with each video, because other has no clock time" in ended.err
+
+
+@pytest.mark.parametrize("line", ["submit clip.mp4", "submit clip.mp4 --output-format delta --out t", "video clip.mp4"])
+def test_a_category_that_counts_nothing_is_doubted(clip, line):
+    run = f"{line} -m {DETECTOR} --line door=0.5,0.5,0.5,0 --no-annotate"
+    ended = command(f"{run} --category green")
+    assert ended.code == 0 and "nothing was counted with --category green." in ended.err
+    assert "nothing was counted" not in command(f"{run} --category red").err
+
+
+def test_a_report_warns_if_a_line_has_moved_between_videos(clip):
+    record("later.mp4")
+    run = f"submit -m {DETECTOR} --skip-done out --line door="
+    command(f"{run}0.5,1,0.5,0 clip.mp4")
+    command(f"{run}0.4,1,0.4,0 later.mp4")
+    assert "clip.mp4 and later.mp4 were counted at 'door' with different" in command("jobs counts out").err
+    assert "warning" not in command("jobs counts out --line door=0.4,1,0.4,0").err
+    assert "warning" not in command(f"{run}0.4,1,0.4,0 clip.mp4 later.mp4").err

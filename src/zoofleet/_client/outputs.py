@@ -213,8 +213,10 @@ def read_counts(
     from zoofleet._video.client.counted_rows import counted_rows
     from zoofleet._video.reports.stored_counts import COLUMNS, stored_counts
 
+    options = new_regions(lines, zones, center_anchor)
+
     def by_video(records: Iterable[dict[str, Any]], regions: RegionsOf) -> CountHistory:
-        elapsed = ElapsedCounts(regions)
+        elapsed = ElapsedCounts(regions, is_recount=options is not None)
         for record in records:
             elapsed.add(record)
         return elapsed.history(calendar)
@@ -224,7 +226,7 @@ def read_counts(
             history = stored_counts(rows, calendar, selection)
         return by_video(counted_records(reader, name), reader.regions) if history is None else history
 
-    if (options := new_regions(lines, zones, center_anchor)) is None:
+    if options is None:
         return with_reader(uri, (*COLUMNS, "model_name"), read)
 
     def count_again(reader: OutputReader, name: str) -> CountHistory:

@@ -44,6 +44,7 @@ class Report:
         saved: the files that it has written for the user.
         model_names: the run's models as the user wrote them, keyed by the names that they have in the results.
         count_zone: the time zone of the periods in `counts.csv`. Empty if the run has no lines or zones.
+        counted_categories: the categories to which its tasks with lines or zones are limited.
         track_zone: the time zone of the times in `objects.csv`. Empty if the run does not track.
         is_joined: whether tracks continue from one video to the next.
         warnings: the warnings about its jobs and footage that have been printed.
@@ -63,6 +64,7 @@ class Report:
     saved: list[Saved] = field(default_factory=list)
     model_names: Mapping[str, str] = field(default_factory=dict)
     count_zone: str = ""
+    counted_categories: set[str] = field(default_factory=set)
     track_zone: str = ""
     is_joined: bool = False
     warnings: set[str] = field(default_factory=set)
@@ -113,8 +115,10 @@ class Report:
         """Note which tables the run gives, with times in `zone`. `tasks` are its tasks that track."""
         if tasks:
             self.track_zone = zone
-        if any(task.video.lines or task.video.zones for task in tasks):
-            self.count_zone = zone
+        for task in tasks:
+            if task.video.lines or task.video.zones:
+                self.count_zone = zone
+                self.counted_categories.update(task.detect.categories)
 
     def add(self, name: str, error: object = None) -> None:
         """Count one result of the item or video `name`. If `error` is given, count and note it as a failure too."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import tzinfo
@@ -239,6 +239,8 @@ def _save(
         if history is not None and _EVENTS in targets:
             count = _write(targets[_EVENTS], tables.event_columns, tables.events)
             saved[_EVENTS] = Saved(targets[_EVENTS], counted(count, "event"))
+            if report.counted_categories and not count:
+                _warn_of_categories(report.counted_categories)
     if _OBJECTS in targets:
         zone = time_zones.time_zone(report.track_zone or time_zones.local_time_zone())
         if rows := _warned(partial(tables.objects, zone), f"the objects of {location}", report):
@@ -246,6 +248,14 @@ def _save(
             count = sum("track_id" in row for row in rows)
             saved[_OBJECTS] = Saved(targets[_OBJECTS], f"{counted(count, 'track')} ({CAVEAT})")
     return saved
+
+
+def _warn_of_categories(categories: Iterable[str]) -> None:
+    options = " ".join(f"--category {shell_word(each)}" for each in sorted(categories))
+    warn(
+        f"nothing was counted with {options}. If objects did pass, run the command without --category: a model may "
+        "give them other names, especially if it sees them from above"
+    )
 
 
 def _warned(read: Callable[[], _T], subject: str, report: Report) -> _T | None:

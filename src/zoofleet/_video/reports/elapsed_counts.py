@@ -37,6 +37,7 @@ class _Observed:
     Times are in seconds from the start of the video.
     """
 
+    task_digest: str
     regions: dict[Region, None]
     times: array[float] = field(default_factory=lambda: array("d"))
     events: list[tuple[float, Mapping[str, Any]]] = field(default_factory=list)
@@ -52,12 +53,17 @@ class _Observed:
 class ElapsedCounts:
     """Sums line and zone events per period of elapsed video time, from per-frame result records in any order.
 
+    Args:
+        regions_of: returns the lines and zones of a task.
+        is_recount: whether all records were counted again, with the same lines and zones.
+
     Attributes:
         has_clock: whether any counted frame so far has a clock time.
         untimed_video: the name of a video that has a counted frame without a clock time, or empty.
     """
 
-    def __init__(self, regions_of: RegionsOf) -> None:
+    def __init__(self, regions_of: RegionsOf, *, is_recount: bool = False) -> None:
+        self._is_recount = is_recount
         self._regions_of = regions_of
         self._videos: dict[str, dict[str, _Observed]] = defaultdict(dict)
         self._failed: dict[str, None] = {}
@@ -89,8 +95,9 @@ class ElapsedCounts:
         elif not record.get(AFTER_TIME_JUMP.key):
             self.untimed_video = video
         if (observed := self._videos[video].get(model)) is None:
-            known = self._regions_of(record.get("task_digest") or "", video, model)
-            observed = self._videos[video][model] = _Observed({Region(*each): None for each in known})
+            digest = record.get("task_digest") or ""
+            known = self._regions_of(digest, video, model)
+            observed = self._videos[video][model] = _Observed(digest, {Region(*each): None for each in known})
         observed.times.append(seconds)
         if isinstance(gap := record.get("gap_seconds"), float) and gap > 0:  # it may be a pass-through column
             self._breaks[video][model].add(seconds)
@@ -104,12 +111,30 @@ class ElapsedCounts:
         for warning in self._flaws.warnings():
             warnings.warn(warning, stacklevel=3)
         self._assign_events()
+        if not self._is_recount:
+            self._warn_of_other_settings()
         periods = [
             replace(period, regions=tuple(replace(each, video=video) for each in period.regions))
             for video, models in sorted(self._videos.items())
             for period in _sums(models, self._breaks[video], replace(calendar, zone=UTC)).history().periods
         ]
         return CountHistory(tuple(periods), (), None, has_clock=False)
+
+    def _warn_of_other_settings(self) -> None:
+        """Warn if one name may stand for two positions of a line or zone, as after a second run on some videos."""
+        first: dict[tuple[str, Region], tuple[str, str]] = {}
+        for video, models in sorted(self._videos.items()):
+            for model, observed in models.items():
+                for region in observed.regions if observed.task_digest else ():
+                    other, digest = first.setdefault((model, region), (video, observed.task_digest))
+                    if digest != observed.task_digest:
+                        warnings.warn(
+                            f"{other} and {video} were counted at {region.name!r} with different options, so its "
+                            "position may differ; to count all videos at one position, pass "
+                            f"--{'zone' if region.is_zone else 'line'} to 'zoofleet jobs counts'",
+                            stacklevel=4,
+                        )
+                        return
 
     def _assign_events(self) -> None:
         for models in self._videos.values():

@@ -169,3 +169,10 @@ def test_a_report_warns_if_a_line_has_moved_between_videos(clip):
     assert "clip.mp4 and later.mp4 were counted at 'door' with different" in command("jobs counts out").err
     assert "warning" not in command("jobs counts out --line door=0.4,1,0.4,0").err
     assert "warning" not in command(f"{run}0.4,1,0.4,0 clip.mp4 later.mp4").err
+
+
+def test_an_updated_folder_of_parts_does_not_call_its_rows_segments(clip):
+    run = f"submit --manifest *.mp4 -m {DETECTOR} {REGIONS} --output-uri parts --output-format parquet"
+    assert "output complete: 1 segment in 1 part" in command(run).out
+    record("later.mp4")
+    assert "output complete: 40 results in 2 parts" in command(run).out

@@ -247,8 +247,10 @@ def print_output(job: Job, *, is_summary: bool = False) -> None:
     if output is None:
         return
     state = "failed" if output.end_time and output.error else "complete" if output.end_time else "being written"
+    # A job that has updated a folder of parts counts all of its rows.
+    noun = "result" if output.written_count > job.result_count else result_noun(job)
     line = (
-        f"output {state}: {counted(output.written_count, result_noun(job))} in {counted(output.part_count, 'part')} → "
+        f"output {state}: {counted(output.written_count, noun)} in {counted(output.part_count, 'part')} → "
         f"{escape(path_of(output.uri))}"
     )
     if is_summary and output.error is None:

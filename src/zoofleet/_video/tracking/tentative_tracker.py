@@ -27,7 +27,7 @@ _PATIENCE_SECONDS: Final = 0.5
 track of an object that was leaving the frame."""
 
 _BLINK_SECONDS: Final = 0.25
-"""For this long after its last box, a track continues with a weak box in its predicted place, even behind a neighbor."""
+"""For this long after its last box, a track takes a weak box in its predicted place, even behind a neighbor."""
 
 _TRAIL_SECONDS: Final = 30.0
 """The maximum age of a trail's boxes, which bounds the delay of events. A full trail loses its older half."""

@@ -2622,6 +2622,8 @@ class TrackingState(message.Message):
         RESUMING_UNTIL_SECONDS_FIELD_NUMBER: builtins.int
         WEAK_BOXES_FIELD_NUMBER: builtins.int
         SAMPLING_FIELD_NUMBER: builtins.int
+        REPEATS_FIELD_NUMBER: builtins.int
+        REPEATED_SECONDS_FIELD_NUMBER: builtins.int
         time_seconds: builtins.float
         """The last frame's presentation time in seconds."""
         same_distance: builtins.float
@@ -2630,6 +2632,8 @@ class TrackingState(message.Message):
         """The mean cosine distance between embeddings of different objects."""
         resuming_until_seconds: builtins.float
         """Until this presentation time, objects that appear in a zone count as `after_gap`."""
+        repeated_seconds: builtins.float
+        """The seconds for which the last picture has been repeated. The tracks' filters are that far behind."""
         @builtins.property
         def intervals(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
             """`TrackingState.intervals` in double precision, which is set instead of that field."""
@@ -2646,6 +2650,10 @@ class TrackingState(message.Message):
         def sampling(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
             """`Detections.needed_frames_per_second`, followed by the evidence for it. Empty until an object has moved."""
 
+        @builtins.property
+        def repeats(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+            """The evidence by which frames that repeat the previous picture are recognized."""
+
         def __init__(
             self,
             *,
@@ -2657,10 +2665,12 @@ class TrackingState(message.Message):
             resuming_until_seconds: builtins.float = ...,
             weak_boxes: abc.Iterable[builtins.float] | None = ...,
             sampling: abc.Iterable[builtins.float] | None = ...,
+            repeats: abc.Iterable[builtins.float] | None = ...,
+            repeated_seconds: builtins.float = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = typing.Literal["apart_distance", b"apart_distance", "intervals", b"intervals", "last_track_ids", b"last_track_ids", "resuming_until_seconds", b"resuming_until_seconds", "same_distance", b"same_distance", "sampling", b"sampling", "time_seconds", b"time_seconds", "weak_boxes", b"weak_boxes"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = typing.Literal["apart_distance", b"apart_distance", "intervals", b"intervals", "last_track_ids", b"last_track_ids", "repeated_seconds", b"repeated_seconds", "repeats", b"repeats", "resuming_until_seconds", b"resuming_until_seconds", "same_distance", b"same_distance", "sampling", b"sampling", "time_seconds", b"time_seconds", "weak_boxes", b"weak_boxes"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -362,7 +362,7 @@ def _is_whole(checkpoint: vision_pb2.Checkpoint) -> bool:
         state.HasField("exact")
         and min(state.width, state.height) > 0
         and all(map(math.isfinite, numbers))
-        and all(0 <= each < math.inf for each in exact.intervals)
+        and all(0 <= each < math.inf for each in (*exact.intervals, exact.repeated_seconds))
         and len(exact.weak_boxes) % 4 == 0
         and exact.resuming_until_seconds < math.inf
         and len(set(ids)) == len(ids)

@@ -28,8 +28,8 @@ class Boxes(NamedTuple):
     corners: Sequence[Sequence[float]]
 
 
-def write_notes(notes: vision_pb2.TrackNotes, tracker: Tracker, *, is_held: bool) -> None:
-    """Describe the tracker's last frame. `is_held` means that the model did not run."""
+def write_notes(notes: vision_pb2.TrackNotes, tracker: Tracker, ids: Sequence[int], *, is_held: bool) -> None:
+    """Describe the tracker's last frame, whose boxes have `ids`. `is_held` means that the model did not run."""
     notes.time_seconds = tracker.time or 0.0
     if tracker.intervals:
         notes.interval_seconds = tracker.intervals[-1]
@@ -39,6 +39,8 @@ def write_notes(notes: vision_pb2.TrackNotes, tracker: Tracker, *, is_held: bool
         notes.missed_ids.extend(missed)
         for track_id, (x, y) in () if is_held else tracker.missed_velocities().items():
             notes.losses.add(track_id=track_id, velocity=(round(x, 2), round(y, 2)))
+    if tracker.repeated_seconds:  # a repeated picture may lack a weak box
+        notes.missed_ids.extend(sorted(tracker.alive.difference(ids, missed, [0])))
     if tracker.hidden:
         notes.hidden_ids.extend([track.track_id for track in tracker.hidden])
     for track_id, is_on_course in tracker.rejoined.items():

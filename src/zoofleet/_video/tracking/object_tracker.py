@@ -70,6 +70,11 @@ class ObjectTracker(Tracker):
         for track in self.hidden:
             track.velocity = (factors * track.velocity).tolist()
 
+    @property
+    def _picture_seconds(self) -> float:
+        """The seconds since the previous frame that was not a repeat."""
+        return self.intervals[-1] + self.repeated_seconds
+
     def _tick(self, time: float) -> tuple[float, float]:
         """Also forget the hidden objects that can no longer return. Only stationary ones are awaited across a gap."""
         elapsed, interval = super()._tick(time)
@@ -96,7 +101,7 @@ class ObjectTracker(Tracker):
         """Also pass the move to the sampling check."""
         track.rest, track.rest_time = box, time
         if not self.had_gap:
-            self.sampling.add_move(track.box, box, track.missed, self.intervals[-1], self.size)
+            self.sampling.add_move(track.box, box, track.missed, self._picture_seconds, self.size)
 
     def _is_confident(self, score: float) -> bool:
         return score >= min(self._threshold + _CONFIDENT_MARGIN, (self._threshold + 1) / 2)
@@ -186,7 +191,7 @@ class ObjectTracker(Tracker):
                 track.is_lone = False
                 if not (self.had_gap or any(iou(track.box, frame.corners[place]) >= _ORIGIN_IOU for place in low)):
                     boxes = [frame.corners[place] for place in new if frame.labels[place] in track.labels]
-                    self.sampling.add_lone_box(track.box, boxes, self.intervals[-1], self.size)
+                    self.sampling.add_lone_box(track.box, boxes, self._picture_seconds, self.size)
 
     def _begin(self, frame: Frame, places: list[int]) -> dict[int, Track]:
         earlier = [track.box for track in self.tracks if track.hits > _BRIEF_HITS]
@@ -202,7 +207,7 @@ class ObjectTracker(Tracker):
 
     def _identify(self, unnamed: list[Track], visible: Collection[Track]) -> None:
         """Give each track in `unnamed` the id of a hidden object or a new id, unless it is too early to decide."""
-        interval = self.intervals[-1] if self.intervals else math.inf
+        interval = self._picture_seconds if self.intervals else math.inf
         earlier = {} if self.had_gap else self._predecessors(unnamed, interval)
         named = [track.box for track in visible if track.track_id]
         for track in sorted(unnamed, key=lambda track: track not in earlier):

@@ -7,14 +7,17 @@ track keeps a trail of its boxes. Once one box reaches the threshold, the track 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from zoofleet._video.tracking.geometry import center_of, covered_share, exit_point, sides_of, touching
+import numpy as np
+
+from zoofleet._video.tracking.geometry import center_of, covered_share, exit_point, iou, sides_of, touching
 from zoofleet._video.tracking.motion import Array
 from zoofleet._video.tracking.object_tracker import TAKEN_SHARE, ObjectTracker
 from zoofleet._video.tracking.objects import SPLIT_SECONDS
 from zoofleet._video.tracking.rejoining import lags, slow_progress
+from zoofleet._video.tracking.repeated_frames import RepeatedFrames
 from zoofleet._video.tracking.tracker import LOST_FRAMES, Frame, Step, Track, best_pairs
 
 __all__ = ["TentativeTracker"]
@@ -29,6 +32,9 @@ track of an object that was leaving the frame."""
 _BLINK_SECONDS: Final = 0.25
 """For this long after its last box, a track takes a weak box in its predicted place, even behind a neighbor."""
 
+_REPEAT_IOU: Final = 0.5
+"""The IoU with its last box above which a track keeps its id in a repeated picture."""
+
 _TRAIL_SECONDS: Final = 30.0
 """The maximum age of a trail's boxes, which bounds the delay of events. A full trail loses its older half."""
 
@@ -41,7 +47,30 @@ _CREDIBLE_STEPS: Final = 3
 
 
 class TentativeTracker(ObjectTracker):
-    """An `ObjectTracker` that also follows weak boxes, and does not join objects that move against each other."""
+    """An `ObjectTracker` that also follows weak boxes, and does not join objects that move against each other.
+
+    Attributes:
+        repeats: recognizes the frames that repeat a picture.
+    """
+
+    def __init__(self, score_threshold: float, next_id: int = 1) -> None:
+        super().__init__(score_threshold, next_id)
+        self.repeats = RepeatedFrames(score_threshold)
+
+    def update(
+        self, boxes: Array, scores: Iterable[float], labels: Iterable[int], time: float, embeddings: Array | None = None
+    ) -> list[int]:
+        """As `Tracker.update`, but a frame that repeats the last picture leaves the tracks as they are."""
+        corners, scores = boxes.tolist(), list(scores)
+        if not self.repeats.is_repeat(corners, scores, time):
+            ids = super().update(boxes, scores, labels, time, embeddings)
+            self.repeated_seconds = 0.0
+            return ids
+        self.repeated_seconds += self._tick(time)[0]
+        visible = [track for track in self.tracks if track.track_id and not track.missed]
+        fits = np.array([[iou(track.box, box) - _REPEAT_IOU for track in visible] for box in corners])
+        pairs = best_pairs(fits, range(len(corners)), [track.track_id for track in visible])
+        return [pairs.get(place, 0) for place in range(len(corners))]
 
     def rescale(self, factors: Array) -> None:
         """Scale the tracks after a change of resolution that multiplies x and y by `factors`: (2,)."""
@@ -80,7 +109,8 @@ class TentativeTracker(ObjectTracker):
         return mismatch
 
     def _progress(self, new: Track, hidden: Track) -> float:
-        return min(super()._progress(new, hidden), slow_progress(new, hidden, min(self.intervals, default=0.0)))
+        interval = min(self.intervals, default=0.0) + self.repeated_seconds
+        return min(super()._progress(new, hidden), slow_progress(new, hidden, interval))
 
     def _note_move(self, track: Track, box: list[float], time: float) -> None:
         if track.is_tentative:  # false boxes must not decide the sampling check

@@ -165,6 +165,8 @@ class Tracker:
         sampling: the evidence of objects that move too far between frames.
         trails: from `TentativeTracker`, the id and the earlier boxes of each track that got its id in the last frame.
             The id is 0 for a track that ended below the threshold.
+        repeated_seconds: from `TentativeTracker`, for how long the last picture has been repeated. The filters are
+            that far behind `time`.
     """
 
     def __init__(self, score_threshold: float, next_id: int = 1, *, assumes_nms: bool = False) -> None:
@@ -182,6 +184,7 @@ class Tracker:
         self.weak_boxes: list[list[float]] = []
         self.sampling = SamplingCheck()
         self.trails: list[tuple[int, list[Step]]] = []
+        self.repeated_seconds = 0.0
         self._threshold = score_threshold
         self.same = self.apart = 0.0
         """Running means of the cosine distance between embeddings of one object, and of different ones."""
@@ -388,6 +391,7 @@ class Tracker:
         elapsed, interval = self._tick(time)
         # Users sample frames seconds apart only for slow objects, so the filters treat such an interval as one second.
         step = (min(elapsed, _GAP_INTERVALS * max(interval, 1)) / max(interval, 1)) or 0.04  # timestamps may repeat
+        step += self.repeated_seconds
         if self.had_gap:
             self._keep(
                 [each.track_id > 0 and each.is_stationary and elapsed <= MAX_GAP_SECONDS for each in self.tracks]

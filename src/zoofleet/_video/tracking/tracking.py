@@ -144,6 +144,8 @@ class TrackedTask:
             apart_distance=tracker.apart,
             last_track_ids=self._ids,
             sampling=tracker.sampling.save(),
+            repeats=tracker.repeats.save() if isinstance(tracker, TentativeTracker) else (),
+            repeated_seconds=tracker.repeated_seconds,
             weak_boxes=[value for box in tracker.weak_boxes for value in box],
             resuming_until_seconds=self._counter.resuming_until if self._counter else -np.inf,
         )
@@ -166,6 +168,9 @@ class TrackedTask:
         tracker.next_id, tracker.time = checkpoint.next_track_id, state.exact.time_seconds
         tracker.same, tracker.apart = state.exact.same_distance, state.exact.apart_distance
         tracker.intervals.extend(state.exact.intervals)
+        if isinstance(tracker, TentativeTracker) and state.exact.repeats:
+            tracker.repeats.load(state.exact.repeats[:])
+            tracker.repeated_seconds = state.exact.repeated_seconds
         resume_tracks(tracker, state.tracks)
         self._load_objects(state.tracks, state)
         if self._counter:
@@ -231,7 +236,7 @@ class TrackedTask:
         if self._level >= WHOLE_TRACKS:
             notes = found.track_notes
             notes.score_threshold, notes.center_anchor = self._threshold, self._options.center_anchor
-            write_notes(notes, self._tracker, is_held=is_held)
+            write_notes(notes, self._tracker, ids, is_held=is_held)
         if self._counter:
             self._frame = self._counted_frame(found, ids, scores, boxes, is_held=is_held)
             _set_counts(found.counts, self._counter.update(self._frame), self._counter)

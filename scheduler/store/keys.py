@@ -173,7 +173,8 @@ Camera streams:
                                 {log}:id and {log}:bytes (last id and total bytes ever of each log below),
                                 output:cursor, output:status, webhook:cursor, webhook:status (serialized Webhook),
                                 webhook:down (a `down` event has no `up` yet), counts:minutes and counts:quarters (the
-                                current CountPeriod), counts:known (the totals that periods cover), counts:untimed
+                                current CountPeriod), counts:minutes:events and counts:quarters:events (see
+                                `Tier.recent`), counts:known (the totals that periods cover), counts:untimed
                                 (counts from release 0.3), pictures:retention, pictures:count, pictures:bytes,
                                 pictures:evicted, demand (`Demand` as JSON). [DeleteStream]
     stream:{s}:records  stream  Log of offset (bytes before the entry) and data (serialized StreamRecord). Ids are

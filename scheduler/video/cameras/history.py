@@ -13,13 +13,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from zoofleet._video.reports.periods import add_event, observe
+from zoofleet._video.reports.periods import add_event, observe, region_of
 from zoofleet._video.reports.regions import Region, add_counts, regions_of, totals_of
 from zoofleet.scheduler.video.cameras.store import FinishedPeriod, StoredStream
 from zoofleet.v1 import vision_pb2
 from zoofleet.v1.streams_pb2 import CountPeriod, StreamRecord, StreamStatus
 
 _DAY: Final = 24 * 3600
+
+_RECENT_EVENTS: Final = 128
+"""The number of a current period's latest events whose categories can still be revised."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +42,10 @@ class Tier:
     def current(self, stream: StoredStream) -> CountPeriod:
         """Return the period that contains a stream's latest frame. It is empty before the first frame."""
         return CountPeriod.FromString(stream.fields.get(f"counts:{self.log}".encode(), b""))
+
+    def recent(self, stream: StoredStream) -> StreamRecord:
+        """Return a record with the latest events of a period as its `exits`, and that period's start as its `time`."""
+        return StreamRecord.FromString(stream.fields.get(f"counts:{self.log}:events".encode(), b""))
 
 
 MINUTES: Final = Tier("minutes", 60, 2 * _DAY)
@@ -78,6 +85,9 @@ class History:
     def __init__(self, stream: StoredStream) -> None:
         self._regions = regions_of(stream.settings.tasks)
         self._current = {tier: tier.current(stream) for tier in (MINUTES, QUARTERS)}
+        self._recent = {tier: tier.recent(stream) for tier in self._current}
+        self._changed: set[Tier] = set()
+        """The tiers whose recent events have changed since the last commit."""
         self._untimed = untimed_of(stream).SerializeToString()
         self._finished: list[FinishedPeriod] = []
         self._previous: int | None = None
@@ -99,9 +109,14 @@ class History:
             for model, event in events_in(record):
                 if not event.delay_seconds:
                     self._count(model, event, record.outage.start_time.seconds or record.time.seconds)
+            for result in record.frame.results:
+                if result.detections.counts.category_revisions:
+                    self._revise(result.model, result.detections.counts)
         fields = {f"counts:{tier.log}": period.SerializeToString() for tier, period in self._current.items()}
         fields["counts:known"] = StreamStatus(frame_count=status.frame_count, counts=status.counts).SerializeToString()
         fields["counts:untimed"] = self._untimed
+        fields |= {f"counts:{tier.log}:events": self._recent[tier].SerializeToString() for tier in self._changed}
+        self._changed.clear()
         finished, self._finished = self._finished, []
         return fields, finished
 
@@ -116,6 +131,30 @@ class History:
     def _count(self, model: str, event: vision_pb2.CountEvent, time: int) -> None:
         for tier in self._current:
             add_event(self._period(tier, time), self._regions, model, event)
+            events = self._edit_recent(tier).exits
+            events.add(model=region_of(event, model, self._regions).model, event=event)
+            del events[:-_RECENT_EVENTS]
+
+    def _revise(self, model: str, counts: vision_pb2.Counts) -> None:
+        """Move the events of the revised objects in a task's `counts` to their new categories."""
+        categories = {each.track_id: each.category for each in counts.category_revisions}
+        names = {region.name for region, *_ in totals_of([counts])}  # each task numbers its own tracks
+        for tier, period in self._current.items():
+            for each in self._edit_recent(tier).exits:
+                event, region = each.event, region_of(each.event, model, self._regions)
+                is_own = event.name in names and each.model == region.model and len(self._regions.get(region, ())) == 1
+                if is_own and event.track_id in categories:
+                    add_event(period, self._regions, model, event, sign=-1)
+                    event.category = categories[event.track_id]
+                    add_event(period, self._regions, model, event)
+
+    def _edit_recent(self, tier: Tier) -> StreamRecord:
+        """Return the recent events of the current period, and mark them for the next commit."""
+        start = self._current[tier].start_time
+        if self._recent[tier].time != start:
+            self._recent[tier] = StreamRecord(time=start)
+        self._changed.add(tier)
+        return self._recent[tier]
 
     def _period(self, tier: Tier, time: int) -> CountPeriod:
         """Return the current period, after starting a new one if `time` (in epoch seconds) is past its end."""

@@ -43,7 +43,7 @@ class Feed:
         await feed.recorder.take_over(0.1)
         return feed
 
-    async def frame(self, time, *circles):
+    async def frame(self, time, *circles, category="circle"):
         """Commit a frame at a time in seconds since the epoch, with circles at these horizontal positions."""
         if self._trackers is None:
             self._connect(time)
@@ -56,7 +56,7 @@ class Feed:
                 found.boxes.extend(box)
                 found.scores.append(0.9)
                 found.labels.append(label)
-                found.categories.append("square" if label == 1 else "circle")
+                found.categories.append("square" if label == 1 else category)
             tracker.follow(result, time - self._origin)
             frame.checkpoint.counts.append(tracker.totals())
             frame.checkpoint.tracking.append(tracker.save(time - self._origin))

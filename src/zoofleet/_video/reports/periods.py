@@ -94,13 +94,23 @@ def observe(
             counts.observed_seconds = round(counts.observed_seconds + observed, 6)
 
 
-def add_event(period: CountPeriod, regions: Collection[Region], model: str, event: vision_pb2.CountEvent) -> None:
-    """Count one line or zone event, reported by `model`, in `period`. `regions` has all known lines and zones."""
+def region_of(event: vision_pb2.CountEvent, model: str, regions: Collection[Region]) -> Region:
+    """Return the line or zone of an event that `model` has reported. `regions` has all known lines and zones."""
     region = Region(event.name, event.type in _OF_ZONES, model)
-    if region not in regions:
-        region = region._replace(model="")
-    is_inward = event.type in _INWARD
-    add_counts(region.counts_in(period), event.category, int(is_inward), int(not is_inward), event.dwell_seconds)
+    return region if region in regions else region._replace(model="")
+
+
+def add_event(
+    period: CountPeriod, regions: Collection[Region], model: str, event: vision_pb2.CountEvent, sign: int = 1
+) -> None:
+    """Count one line or zone event, reported by `model`, in `period`. `regions` has all known lines and zones.
+
+    A `sign` of -1 takes a counted event back.
+    """
+    counts, is_inward = region_of(event, model, regions).counts_in(period), event.type in _INWARD
+    add_counts(counts, event.category, sign * is_inward, sign * (not is_inward), sign * event.dwell_seconds)
+    for empty in [each for each in counts.categories if not (each.in_count or each.out_count)]:
+        counts.categories.remove(empty)
 
 
 def add_part(period: CountPeriod, part: CountPeriod) -> None:

@@ -298,6 +298,8 @@ def restored_object(track: vision_pb2.TrackState, lines: Collection[str]) -> Cou
         votes=dict(track.votes),
         first_event=track.exact.first_event_time_seconds if track.exact.HasField("first_event_time_seconds") else None,
     )
+    if not is_exact:  # a camera's state does not say whether the object has had an event
+        found.first_event = 0.0
     for name in track.sides.keys() & lines:
         side = track.sides[name]
         place = (side.exact_across, side.exact_along) if is_exact else (side.across, side.along)

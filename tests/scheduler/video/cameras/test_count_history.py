@@ -306,3 +306,17 @@ def test_the_table_sums_a_line_and_a_zone_of_one_name_apart(capsys):
     print_table([row | {"kind": "line", "in": 3}, row | {"kind": "zone", "in": 4}], "UTC")
     printed = [line.split() for line in capsys.readouterr().out.splitlines() if "sum" in line]
     assert printed == [["sum", "door,", "line", "3", "0"], ["sum", "door,", "zone", "4", "0"]]
+
+
+@pytest.mark.parametrize("models", [[MODEL], [MODEL, OTHER_MODEL]])
+@pytest.mark.parametrize(("second", "by_minute"), [(10, "ball"), (59, "circle")])
+async def test_an_open_period_has_the_final_category_across_a_takeover(streams, put, models, second, by_minute):
+    feed = await put(*(task(DOOR, model=model) for model in models))
+    await feed.cross(NOON + second)
+    feed = await Feed.take(streams)
+    for step in range(1, 7):
+        await feed.frame(NOON + second + step / 4, 590 + 40 * step, category="ball")
+    for per, category in (("hour", "ball"), ("minute", by_minute)):
+        found = regions(await history(streams, per, NOON, NOON + 120))
+        counts = [(each.category, each.in_count) for region in found for each in region.categories]
+        assert counts == [(category, 1)] * len(models)

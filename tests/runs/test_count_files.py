@@ -22,10 +22,11 @@ COUNTS = [("door", "green", "0", "1"), ("door", "red", "1", "0"), ("quiet", "", 
 EVENTS = [("door", "in", "red"), ("door", "out", "green")]
 
 
-def record(name, fps=10):
+def record(name, fps=10, pixel_ratio=Fraction(1)):
     """Write 20 frames, in which a red box crosses the middle to the right, and a green one to the left."""
     with av.open(name, "w") as container:
         stream = container.add_stream("libx264", fps, {"crf": "5"}, width=192, height=192)
+        stream.codec_context.sample_aspect_ratio = pixel_ratio
         for step in range(0, 100, 5):
             boxes = {"red": (30 + step, 20, 66 + step, 70), "green": (126 - step, 110, 162 - step, 160)}
             frame = Image.open(io.BytesIO(graphs.picture((192, 192), **boxes))).convert("RGB")
@@ -176,3 +177,11 @@ def test_an_updated_folder_of_parts_does_not_call_its_rows_segments(clip):
     assert "output complete: 1 segment in 1 part" in command(run).out
     record("later.mp4")
     assert "output complete: 40 results in 2 parts" in command(run).out
+
+
+@pytest.mark.parametrize("line", ["submit", "video --no-annotate", "submit --output-format delta --out t --manifest"])
+@pytest.mark.parametrize(("ratio", "warns"), [(Fraction(2), True), (Fraction(12, 11), False)])
+def test_non_square_pixels_get_a_warning(client, line, ratio, warns):
+    record("clip.mp4", pixel_ratio=ratio)
+    ended = command(f"{line} clip.mp4 -m {DETECTOR} {REGIONS}")
+    assert (ended.code, "has non-square pixels" in ended.out + ended.err) == (0, warns)

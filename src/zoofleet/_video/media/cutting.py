@@ -53,7 +53,7 @@ class VideoIndex:
         damage: the error message if the video is damaged, otherwise None. The index still has every decodable frame.
         stream: the number of the video stream, or None for the default.
         legacy: whether the video is read and cut as Zoofleet 0.4 did.
-        warning: a warning for the user that names the video streams that were not selected. Empty if there is none.
+        warning: a warning for the user, as in `VideoReader`. Empty if there is none.
         creation_time: when the recording started according to the container's tags. Empty if they have no time.
         frame_rate: the frames per second that the container states, or 0.
         lead_seconds: the duration of earlier frames that cannot be decoded, because the file was cut from a longer one.

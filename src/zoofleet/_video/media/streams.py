@@ -17,7 +17,10 @@ from av.video.stream import VideoStream
 
 from zoofleet.errors import InvalidArgumentError
 
-__all__ = ["crop_of", "cropped", "filtered", "other_streams", "select_stream"]
+__all__ = ["crop_of", "cropped", "filtered", "non_square_pixels", "other_streams", "select_stream"]
+
+_MAX_DISTORTION: Final = 1.2
+"""Models tolerate pixels whose sides differ by up to this factor, such as those of PAL and NTSC at 4:3."""
 
 _DEFAULT_PIXELS: Final = 5_000_000
 """When FFmpeg picks the video stream with the most pixels, it adds this many to a stream that is flagged as the
@@ -57,6 +60,17 @@ def other_streams(stream: VideoStream) -> str:
     if not others:
         return ""
     return f"analyzing video stream {_listed([stream])}, not {_listed(others)}; choose with --video-stream"
+
+
+def non_square_pixels(stream: VideoStream) -> str:
+    """Return a warning if players stretch a stream's frames, because models get them as stored. Otherwise empty."""
+    ratio = stream.sample_aspect_ratio
+    if not ratio or 1 / _MAX_DISTORTION <= float(ratio) <= _MAX_DISTORTION:
+        return ""
+    return (
+        f"the video has non-square pixels ({ratio.numerator}:{ratio.denominator}), so models see distorted objects and "
+        'may miss them; convert it with ffmpeg -i INPUT -vf "scale=trunc(iw*sar/2)*2:ih,setsar=1" OUTPUT.mp4'
+    )
 
 
 def crop_of(stream: VideoStream) -> tuple[int, ...]:

@@ -32,7 +32,7 @@ from zoofleet._video.media.flaws import DAMAGED, FLAWLESS, FileFlaws, Flaws
 from zoofleet._video.media.hardware import planar
 from zoofleet._video.media.pyav import LENIENT_METADATA
 from zoofleet._video.media.start_time import start_time_of
-from zoofleet._video.media.streams import crop_of, cropped, filtered, other_streams, select_stream
+from zoofleet._video.media.streams import crop_of, cropped, filtered, non_square_pixels, other_streams, select_stream
 from zoofleet._video.media.timeline import ConcealedDamage, Timeline, fraction, frame_rate, has_flag
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
@@ -202,8 +202,7 @@ class VideoReader:
 
     Attributes:
         crop: the pixels that are cropped from the left, right, top and bottom of each frame. Empty for none.
-        warning: a warning that names the container's other video streams. Empty if there are none, or `stream` is
-            given.
+        warning: a warning about non-square pixels or, unless `stream` is given, other video streams. It may be empty.
         decoded_count: the number of frames decoded so far, including unwanted ones that a `SparseReader` did not
             decode.
         skipped_count: the number of frames dropped so far because of `skip`.
@@ -263,10 +262,11 @@ class VideoReader:
             raise InvalidMediaError("the file has no video stream")
         self._stream = select_stream(container, stream, legacy=self._is_legacy)
         self.crop = () if self._is_legacy else crop_of(self._stream)
-        self.warning = other_streams(self._stream) if stream is None and not self._is_legacy else ""
         context = self._stream.codec_context
         if context is None:  # possible, despite PyAV's type hints
             raise InvalidMediaError("the video's codec is unknown")
+        warnings = other_streams(self._stream) if stream is None else "", non_square_pixels(self._stream)
+        self.warning = "" if self._is_legacy else "; ".join(filter(None, warnings))
         self._check_size(context.width, context.height)
         context.options = decoder_options(self._max_pixels)
         context.thread_count = 1

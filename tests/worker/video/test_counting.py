@@ -149,18 +149,18 @@ def test_a_crowd_is_counted_exactly_by_direction_and_category(step):
 
 
 def test_a_zone_has_occupancy_and_dwell_times():
-    visitor = path((300, 402), (300, 602), (300, 402), speed=4)  # inside for 50 frames
+    visitor = path((300, 402), (300, 602), (300, 402), speed=4)  # 204 pixels inside take 51 frames
     parked = [[600, 1000]] * 26 + [None] * 5 + [[600, 1000]] * 10 + [None] * 130  # at the edge; hidden; gone
     results = follow(tracked(LOWER), [visitor, parked])
     assert events(results) == [
         CountEvent("enter", "lower", "car", 2),
         CountEvent("enter", "lower", "person", 1),
-        CountEvent("exit", "lower", "person", 1, 2.0),
+        CountEvent("exit", "lower", "person", 1, 2.04),
         CountEvent("exit", "lower", "car", 2, 1.6, lost=True),
     ]
     assert results[25].outcome.counts.zones == (ZoneCount("lower", "car", 1, 1, 0, 0, 1.0),)
     assert results[40].outcome.counts.summaries() == {"lower": "2 inside, 2 entered"}
-    assert results[-1].outcome.counts.zones[1] == ZoneCount("lower", "person", 0, 1, 1, 2.0, 0)
+    assert results[-1].outcome.counts.zones[1] == ZoneCount("lower", "person", 0, 1, 1, 2.04, 0)
 
 
 @pytest.mark.parametrize(

@@ -110,11 +110,12 @@ def test_a_line_exactly_on_an_edge_counts_both_ways_however_it_is_drawn(edge, is
 
 def test_an_object_that_leaves_a_zone_before_it_is_confirmed_has_visited_it():
     door = VideoTask(Detect("ssd300_vgg16"), zones=[Zone.parse("door=0,0,0.055,0,0.055,1,0,1")]).to_proto()
-    assert run([person(20, 2, 6, 80)], door, rate=10)[0] == [("enter", 2.4), ("exit", 2.4)]
-    assert run([person(545, 2, 4, -200)], RIGHT, rate=10)[0] == [("enter", 2.2), ("exit", 2.2)]
+    assert run([person(20, 2, 6, 80)], door, rate=10)[0] == [("enter", 2.438), ("exit", 2.438)]
+    assert run([person(545, 2, 4, -200)], RIGHT, rate=10)[0] == [("enter", 2.225), ("exit", 2.225)]
     flicker, at_start, fragment = person(20, 2, 2.8, 80), person(20, 0, 4, 80), person(535, 2, 6, -80)
     assert run([flicker], door, rate=10)[0] == run([at_start], door, rate=10)[0] == []
-    assert run([fragment], RIGHT, rate=10)[0] == []
+    assert run([fragment], RIGHT, rate=10)[0] == [("enter", 2.438), ("exit", 2.438)]
+    assert run([person(900, 0, 1.5), fragment], RIGHT, rate=10)[0] == [("enter", 1), ("exit", 1.5)]
 
 
 @pytest.mark.parametrize("returned", [560, 595])
@@ -197,3 +198,16 @@ def test_coming_in_from_the_side_does_not_cross_a_line_at_the_bottom():
 
     options = VideoTask(Detect("ssd300_vgg16"), lines=[Line.parse("bottom=0,1,1,1")]).to_proto()
     assert run([visitor], options)[0] == []
+
+
+@pytest.mark.parametrize("rate", [25, 5, 3])
+def test_a_dwell_time_does_not_depend_on_the_frame_rate(rate):
+    band = VideoTask(Detect("ssd300_vgg16"), zones=[Zone.parse("band=0.5,0,0.6,0,0.6,1,0.5,1")]).to_proto()
+    (zone,) = run([person(313, 0, 6, 80)], band, rate=rate)[2][-1].detections.counts.zones
+    assert (zone.exit_count, zone.total_dwell_seconds) == (1, 1.25)
+
+
+@pytest.mark.parametrize("back", [4.6, 6])
+def test_a_hidden_crossing_has_the_same_time_at_a_line_and_a_zone(back):
+    objects = [person(300, 0, 3, 50), person(300 + 50 * back, back, 12, 50)]
+    assert (run(objects)[0], run(objects, RIGHT)[0]) == ([("in", 4)], [("enter", 4)])

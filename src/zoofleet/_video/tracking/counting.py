@@ -194,8 +194,10 @@ class Counter:
                 if depth >= 0.0 and visit.inside:
                     visit.last = seen
                 elif depth >= 0.0:
-                    self._arrive(name, found, seen, is_deep=depth > min(margin, polygon.reachable))
+                    since = self._border_time(polygon, before.get(track_id), (box, seen), default=seen)
+                    self._arrive(name, found, since, seen, is_deep=depth > min(margin, polygon.reachable))
                 elif visit.inside or visit.frames:
+                    visit.last = self._border_time(polygon, before.get(track_id), (box, seen), default=visit.last)
                     self._depart(name, found, polygon, is_clear=depth < -margin)
                 self._settle(name, found, polygon, depth, margin)
             if can_pass:
@@ -401,14 +403,26 @@ class Counter:
     def _settle(self, name: str, found: CountedObject, polygon: Polygon, depth: float, margin: float) -> None:
         """Note that an object is `depth` pixels inside zone `name`. Only `DecidingCounter` needs this."""
 
-    def _arrive(self, name: str, found: CountedObject, time: float, *, is_deep: bool) -> None:
+    def _border_time(self, polygon: Polygon, start: _TimedBox | None, end: _TimedBox, *, default: float) -> float:
+        """Return when an object has passed a zone's border between two boxes, or `default` if it has not.
+
+        From its first to its last frame inside, a visit would be one frame interval too short.
+        """
+        if start is None or not self._sees_paths:
+            return default
+        first, second = position_of(start[0], self._is_centered), position_of(end[0], self._is_centered)
+        if (polygon.depth(*first) >= 0.0) == (polygon.depth(*second) >= 0.0):
+            return default
+        return start[1] + (end[1] - start[1]) * polygon.border_between(first, second)
+
+    def _arrive(self, name: str, found: CountedObject, since: float, time: float, *, is_deep: bool) -> None:
         """Handle a detection inside zone `name` of an object that has not been counted as entering it yet.
 
-        `is_deep` means that the object is further inside than the margin.
+        It has been inside from `since` to `time` seconds. `is_deep` means that it is further inside than the margin.
         """
         visit = found.visits[name]
         if not visit.frames:
-            visit.first, visit.after_gap = time, time <= self.resuming_until
+            visit.first, visit.after_gap = since, time <= self.resuming_until
         visit.frames += 1
         visit.last = time
         visit.is_deep |= is_deep

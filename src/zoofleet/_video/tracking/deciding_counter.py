@@ -40,6 +40,9 @@ class DecidingCounter(Counter):
     _when = 0.0
     """The time in seconds at which the events that are being reported happened."""
 
+    _hidden_since: dict[int, float]
+    """When each object that was hidden before the current frame was last seen, by id."""
+
     def update(self, frame: CountedFrame) -> list[vision_pb2.CountEvent]:
         """Process the next frame, and return its line crossing, zone entry and zone exit events."""
         self._when, self.revisions, self.faint_scores = frame.time, {}, []
@@ -146,6 +149,7 @@ class DecidingCounter(Counter):
                     if not found.visits[name].inside and polygon.depth(*position_of(box, self._is_centered)) < 0.0:
                         found.visits[name] = Visit()
         detected = frame.sightings
+        self._hidden_since = {track_id: each.seen for track_id, each in self.objects.items() if each.velocity}
         if not self._is_centered:
             frame.sightings = list(map(self._with_feet, detected))
         super()._note_objects(frame)
@@ -160,11 +164,15 @@ class DecidingCounter(Counter):
 
     def _sight(self, found: CountedObject, sighting: Sighting, x: float, y: float, margin: float) -> None:
         seen = self._when = sighting[1]
-        sides = found.sides
+        sides, last = found.sides, self._hidden_since.pop(found.track_id, seen)
+        distances = {name: side.across for name, side in sides.items()} if last < seen else {}
         for name, line in self._segments:
             if self._moves_across(name, line, found, (x, y), sighting[4], margin, seen):
                 side = sides[name]
                 self._when = seen if side.is_clear else side.since
+                if side.is_clear and (before := distances.get(name)) is not None:  # it has crossed while it was hidden
+                    share = before / (before - side.across) if before * side.across < 0.0 else 0.0
+                    self._when = max(last + share * (seen - last), self._time - _MAX_DELAY_SECONDS)
                 self._count_crossing(name, found, inner=bool(side.inner))
                 self._when = seen
 
@@ -234,11 +242,11 @@ class DecidingCounter(Counter):
             self._exit(name, found)
             self._when = now
 
-    def _arrive(self, name: str, found: CountedObject, time: float, *, is_deep: bool) -> None:
+    def _arrive(self, name: str, found: CountedObject, since: float, time: float, *, is_deep: bool) -> None:
         side = found.sides.get(name)
         # An object that has settled just outside may sway on the border, so it must pass the margin to enter again.
         if is_deep or side is None or side.is_clear or side.inner is None:
-            super()._arrive(name, found, time, is_deep=is_deep)
+            super()._arrive(name, found, since, time, is_deep=is_deep)
 
     def _depart(self, name: str, found: CountedObject, polygon: Polygon, *, is_clear: bool) -> None:
         visit, side = found.visits[name], found.sides.get(name)
@@ -254,10 +262,12 @@ class DecidingCounter(Counter):
     def _decide_brief_visit(self, name: str, found: CountedObject) -> None:
         """Count or drop the visit of an object that appeared inside a zone, and left it before it was confirmed.
 
-        A slow object counts only if it has come into view there. Otherwise, its visit is the end of an earlier one.
+        A slow object does not count if it may be a hidden occupant, whose visit has been counted.
         """
         is_new = found.appeared > max(self.resuming_until, _START_SECONDS)
-        if found.has_moved or (is_new and edge_points(found.origin, self._size, is_centered=True)):
+        if is_new and not edge_points(found.origin, self._size, is_centered=True):
+            is_new = not any(each.velocity and each.visits[name].inside for each in self.objects.values())
+        if found.has_moved or is_new:
             now, self._when = self._when, max(found.visits[name].last, self._time - _MAX_DELAY_SECONDS)
             self._enter(name, found)
             self._exit(name, found)

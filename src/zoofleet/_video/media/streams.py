@@ -69,7 +69,7 @@ def non_square_pixels(stream: VideoStream) -> str:
         return ""
     return (
         f"the video has non-square pixels ({ratio.numerator}:{ratio.denominator}), so models see distorted objects and "
-        'may miss them; convert it with ffmpeg -i INPUT -vf "scale=trunc(iw*sar/2)*2:ih,setsar=1" OUTPUT.mp4'
+        'may miss them; convert it with ffmpeg -i IN -map_metadata 0 -vf "scale=trunc(iw*sar/2)*2:ih,setsar=1" OUT.mp4'
     )
 
 

@@ -197,7 +197,7 @@ def test_resuming_after_every_frame_changes_nothing(is_live):
             resumed.resume(task.checkpoint())
         task = resumed
     assert events(results) == events(run(CROWD, rate=4))
-    assert sorted(exits(results)) == [(1, 8, True), (2, 6.5, False)]
+    assert sorted(exits(results)) == [(1, 8, True), (2, 6.667, False)]  # 600 pixels at 90 pixels/s
 
 
 def test_a_checkpoint_of_release_0_7_continues():

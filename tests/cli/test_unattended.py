@@ -120,7 +120,10 @@ def test_each_situation_has_its_documented_status_and_exit_code(cluster, route, 
     first = runs[0][2]
     again = [*first, "--skip-done", first[first.index("--out") + 1]] if output in ("folder", "file") else first
     code, outcome, errors = submit(cluster.addresses[0], *again)
-    name = "A folder of parts was already current" if output == "parts" else "Every item was already done"
+    if output == "parts":
+        name = "A folder of parts was already current"
+    else:
+        name = "Every item was already done, in any other output"
     print(f"| {name} | {code} | {json.dumps(outcome | {'jobs': len(outcome['jobs'])})} |")
     assert (outcome["status"], code) == table[name][:2], errors
     assert (outcome["repeated"], outcome["skipped_count"]) == (output == "parts", 4)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
+import sys
 from collections.abc import Iterator
+from importlib.util import module_from_spec
 
 import pytest
 from opentelemetry import trace
@@ -10,7 +14,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from zoofleet._wire.tracing import begin_span, client_span, end_span, forwarded_trace, trace_of
+from zoofleet._wire.tracing import begin_span, client_span, end_span, forwarded_trace, is_traced, trace_of
 from zoofleet.errors import InvalidMediaError
 
 PARENT = f"00-{0xA1:032x}-{0xB2:016x}-01"
@@ -54,3 +58,14 @@ def test_servers_go_on_with_traces_and_begin_none(spans: InMemorySpanExporter) -
     end_span(begin_span("run", PARENT, {}))
     (span,) = spans.get_finished_spans()
     assert span.parent is not None and (span.context.trace_id, span.parent.span_id) == (0xA1, 0xB2)
+
+
+def test_a_process_is_untraced_at_every_step_of_importing_opentelemetry(monkeypatch):
+    """Google's storage client imports it in a thread, while calls are served."""
+    module = module_from_spec(trace.__spec__)
+    monkeypatch.setitem(sys.modules, trace.__name__, module)
+    for statement in ast.parse(inspect.getsource(trace)).body:
+        assert not is_traced()
+        exec(compile(ast.Module([statement], []), trace.__file__, "exec"), vars(module))
+    module.set_tracer_provider(TracerProvider(shutdown_on_exit=False))
+    assert is_traced()

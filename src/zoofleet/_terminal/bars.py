@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator
+from importlib import import_module
 from typing import Any, Final
 
 from rich.console import Console, RenderableType
@@ -37,7 +38,7 @@ def new_bars(console: Console, *columns: ProgressColumn, transient: bool = False
 
     Bars that are `transient` disappear when they stop, and are not shown on a non-interactive console.
     """
-    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
+    shell = import_module("IPython").get_ipython() if "IPython" in sys.modules else None
     if hasattr(shell, "kernel"):
         return _NotebookBars(*columns, console=console, redirect_stdout=False, transient=transient)
     is_live = console.is_interactive  # a log gets only the final state, so drawing earlier ones would waste time

@@ -100,7 +100,10 @@ def _api() -> Any:
     It is not enough that the module is imported, because redis-py imports it whenever it is installed.
     """
     api: Any = sys.modules.get("opentelemetry.trace")
-    return None if api is None or isinstance(api.get_tracer_provider(), api.ProxyTracerProvider) else api
+    try:
+        return None if api is None or isinstance(api.get_tracer_provider(), api.ProxyTracerProvider) else api
+    except (AttributeError, NameError):  # another thread is still importing it, so no provider has been set
+        return None
 
 
 def is_traced() -> bool:

@@ -11,14 +11,12 @@ import json
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, Final
+from typing import Any
 
 from zoofleet._inputs.reading.budget import JSON_COPIES, SETTING, current_budget
-from zoofleet._inputs.reading.guard import WITHIN_BUDGET
-from zoofleet._inputs.reading.parquet_file import UnreadableError
 from zoofleet._outputs.base import RecordSpec
 from zoofleet._outputs.image_ids import ImageIds
 from zoofleet._outputs.registry import FORMATS
@@ -28,14 +26,11 @@ from zoofleet._wire.names import job_name
 from zoofleet.errors import DataLossError, NotFoundError
 from zoofleet.scheduler.outputs.folder import MANIFEST, Folder
 from zoofleet.scheduler.outputs.log import Slice
+from zoofleet.scheduler.outputs.part_rows import filtered_parquet
 from zoofleet.scheduler.outputs.parts import File, encode_part, with_parts
 from zoofleet.scheduler.queue.output_state import PART_RESULTS
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import jobs_pb2, vision_pb2
-
-_ERROR_KEYS: Final = ("item", "video", "frame", "model", "model_name", "error")
-_CHUNK_BYTES: Final = 1024
-"""Estimated bytes of memory for a Parquet footer, per column and row group."""
 
 Test = Callable[[Mapping[str, Any]], bool]
 
@@ -134,8 +129,7 @@ def amend_folder(folder: Folder, job: JobRecord, index: int, part: Slice, frames
 def without_errors(folder: Folder, names: Sequence[str], entry: dict[str, Any], is_replaced: Test) -> dict[str, Any]:
     """Remove the replaced errors from a part, and return its new entry in the manifest."""
     errors_name = names[-1]  # only COCO has several files: detections, images and errors
-    remove = _parquet_without if errors_name.endswith(".parquet") else _lines_without
-    data, errors = remove(folder.read(errors_name), is_replaced)
+    data, errors = _without(errors_name, folder.read(errors_name), is_replaced)
     if errors == entry["error_count"]:
         return entry
     files = [File(errors_name, data)]
@@ -156,35 +150,20 @@ def _parsed(line: bytes) -> Any:
     return json.loads(line)
 
 
-def _lines_without(data: bytes, is_replaced: Test) -> tuple[bytes, int]:
-    """Return JSON Lines without the replaced errors, and the number of errors left."""
-    kept, errors = io.BytesIO(), 0
-    for line in io.BytesIO(data):
-        if b'"error":' in line and "error" in (record := _parsed(line)):
+def _without(name: str, data: bytes, is_replaced: Test) -> tuple[bytes, int]:
+    """Return a file in JSON Lines or Parquet without the replaced errors, and the number of errors left."""
+    errors = 0
+
+    def is_kept(record: Mapping[str, Any]) -> bool:
+        nonlocal errors
+        if record.get("error"):
             if is_replaced(record):
-                continue
+                return False
             errors += 1
-        kept.write(line)
+        return True
+
+    if name.endswith(".parquet"):
+        return filtered_parquet(data, is_kept), errors
+    kept = io.BytesIO()
+    kept.writelines(line for line in io.BytesIO(data) if b'"error":' not in line or is_kept(_parsed(line)))
     return kept.getvalue(), errors
-
-
-def _parquet_without(data: bytes, is_replaced: Test) -> tuple[bytes, int]:
-    """Return a Parquet file without the replaced errors, and the number of errors left."""
-    import pyarrow as pa
-    from pyarrow import parquet
-
-    buffer, errors = io.BytesIO(), 0
-    with WITHIN_BUDGET.memory("a part") as charge, ExitStack() as stack:
-        writer = None
-        try:
-            for batch in WITHIN_BUDGET.batches(io.BytesIO(data), rows=1024):
-                writer = writer or stack.enter_context(parquet.ParquetWriter(buffer, batch.schema))
-                rows = batch.select([key for key in _ERROR_KEYS if key in batch.schema.names]).to_pylist()
-                kept = batch.filter(pa.array([not (row["error"] and is_replaced(row)) for row in rows], pa.bool_()))
-                errors += kept.num_rows - kept["error"].null_count
-                written = buffer.tell()
-                writer.write_batch(kept)
-                charge(buffer.tell() - written + _CHUNK_BYTES * kept.num_columns)
-        except UnreadableError as error:
-            raise DataLossError(f"a part cannot be read: {error}") from None
-    return (buffer.getvalue() if writer else data), errors

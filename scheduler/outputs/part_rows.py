@@ -5,42 +5,34 @@ from __future__ import annotations
 import io
 import json
 from collections.abc import Callable
-from contextlib import suppress
-from typing import Any
+from contextlib import ExitStack, suppress
+from typing import Any, Final
 
 from zoofleet._inputs.reading.guard import WITHIN_BUDGET
+from zoofleet._inputs.reading.parquet_file import UnreadableError
+from zoofleet._outputs.base import Record
 from zoofleet._outputs.entries.identity import ENTRY_KEYS, Entry
 from zoofleet._outputs.entries.lost_files import FILE_KEYS
 from zoofleet._outputs.json_lines import entries_of
+from zoofleet.errors import DataLossError
 from zoofleet.scheduler.outputs.folder import Folder
+
+_CHUNK_BYTES: Final = 1024
+"""Estimated bytes of memory for a Parquet footer, per column and row group."""
 
 
 def selected(folder: Folder, name: str, wanted: Callable[[Entry], bool]) -> tuple[bytes, list[str]]:
     """Return the part `name` with only the results that `wanted` accepts, and the others' label maps and flows."""
-    select = _of_parquet if name.endswith(".parquet") else _of_lines
-    return select(io.BytesIO(folder.read(name)), wanted)
-
-
-def with_columns(part: bytes, schema: Any) -> bytes:
-    """Return a Parquet part with all columns of an Arrow schema. Those that an earlier release lacked are null."""
-    import pyarrow as pa
-    from pyarrow import parquet
-
-    batches, buffer = [], io.BytesIO()
-    with WITHIN_BUDGET.memory("a part") as charge:
-        for batch in WITHIN_BUDGET.batches(io.BytesIO(part), rows=1024):
-            if (names := batch.schema.names) == schema.names:
-                return part
-            columns = [batch[each.name] if each.name in names else pa.nulls(len(batch), each.type) for each in schema]
-            batches.append(pa.record_batch(columns, schema=schema))
-            charge(batches[-1].nbytes)
-        parquet.write_table(pa.Table.from_batches(batches, schema), buffer)
-    return buffer.getvalue()
-
-
-def _of_lines(file: io.BytesIO, wanted: Callable[[Entry], bool]) -> tuple[bytes, list[str]]:
     lines, files = [], list[str]()
-    for line in file:
+    if name.endswith(".parquet"):
+
+        def is_kept(row: Record) -> bool:
+            if not (is_wanted := wanted(Entry.of(row))):
+                files.extend(filter(None, map(row.get, FILE_KEYS)))
+            return is_wanted
+
+        return filtered_parquet(folder.read(name), is_kept), files
+    for line in io.BytesIO(folder.read(name)):
         with suppress(ValueError):
             if line.endswith(b"\n") and any(map(wanted, entries_of(line))):
                 lines.append(line)
@@ -49,19 +41,41 @@ def _of_lines(file: io.BytesIO, wanted: Callable[[Entry], bool]) -> tuple[bytes,
     return b"".join(lines), files
 
 
-def _of_parquet(file: io.BytesIO, wanted: Callable[[Entry], bool]) -> tuple[bytes, list[str]]:
+def filtered_parquet(part: bytes, is_kept: Callable[[Record], bool]) -> bytes:
+    """Return a Parquet part with the rows that `is_kept` accepts, given their `ENTRY_KEYS` and `FILE_KEYS`."""
     import pyarrow as pa
+
+    def filtered(batch: Any) -> Any:
+        rows = batch.select([key for key in (*ENTRY_KEYS, *FILE_KEYS) if key in batch.schema.names]).to_pylist()
+        return batch.filter(pa.array(map(is_kept, rows), pa.bool_()))
+
+    return _rewritten(part, filtered)
+
+
+def with_columns(part: bytes, schema: Any) -> bytes:
+    """Return a Parquet part with all columns of an Arrow schema. Those that an earlier release lacked are null."""
+    import pyarrow as pa
+
+    def widened(batch: Any) -> Any:
+        columns = [batch[each.name] if each.name in names else pa.nulls(len(batch), each.type) for each in schema]
+        return pa.record_batch(columns, schema=schema)
+
+    names = next(WITHIN_BUDGET.batches(io.BytesIO(part), rows=1)).schema.names
+    return part if names == schema.names else _rewritten(part, widened)
+
+
+def _rewritten(part: bytes, change: Callable[[Any], Any]) -> bytes:
+    """Apply `change` to each Arrow batch of a Parquet part. Raises DataLossError if the part is damaged."""
     from pyarrow import parquet
 
-    batches, buffer, files = [], io.BytesIO(), list[str]()
-    with WITHIN_BUDGET.memory("a part") as charge:
-        for batch in WITHIN_BUDGET.batches(file, rows=1024):
-            rows = batch.select([key for key in (*ENTRY_KEYS, *FILE_KEYS) if key in batch.schema.names]).to_pylist()
-            mask = [wanted(Entry.of(row)) for row in rows]
-            dropped = (row for row, is_kept in zip(rows, mask, strict=True) if not is_kept)
-            files += (row[key] for row in dropped for key in FILE_KEYS if row.get(key))
-            batches.append(batch.filter(pa.array(mask, pa.bool_())))
-            charge(batches[-1].nbytes)
-        if batches:
-            parquet.write_table(pa.Table.from_batches(batches), buffer)
-    return (buffer if batches else file).getvalue(), files
+    buffer, writer = io.BytesIO(), None
+    with WITHIN_BUDGET.memory("a part") as charge, ExitStack() as stack:
+        try:
+            for batch in map(change, WITHIN_BUDGET.batches(io.BytesIO(part), rows=1024)):
+                writer = writer or stack.enter_context(parquet.ParquetWriter(buffer, batch.schema))
+                written = buffer.tell()
+                writer.write_batch(batch)
+                charge(buffer.tell() - written + _CHUNK_BYTES * batch.num_columns)
+        except UnreadableError as error:
+            raise DataLossError(f"a part cannot be read: {error}") from None
+    return buffer.getvalue() if writer else part

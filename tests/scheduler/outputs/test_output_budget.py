@@ -18,7 +18,7 @@ from zoofleet._outputs.earlier_outputs import read_output
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 from zoofleet.scheduler.manifests.output_files import open_output
-from zoofleet.scheduler.outputs.amend import _parquet_without
+from zoofleet.scheduler.outputs.amend import _without
 from zoofleet.scheduler.outputs.delta.table import Table
 from zoofleet.scheduler.outputs.folder import Folder
 
@@ -122,6 +122,7 @@ def test_a_part_is_amended_across_batches(table, limited):
     ]
     part, buffer = pa.Table.from_pylist(rows, table.schema), pa.BufferOutputStream()
     parquet.write_table(part, buffer)
-    data, errors = limited(lambda: _parquet_without(buffer.getvalue().to_pybytes(), lambda row: row["item"] == "2000"))
+    stored = buffer.getvalue().to_pybytes()
+    data, errors = limited(lambda: _without("part.parquet", stored, lambda row: row["item"] == "2000"))
     assert errors == 1499
     assert parquet.read_table(pa.BufferReader(data)).equals(pa.concat_tables([part[:2000], part[2001:]]))

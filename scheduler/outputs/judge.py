@@ -62,11 +62,9 @@ class Judge:
             task_count=len(spec.tasks),
         )
         error = baseline.rejection(spec.max_error_share, work) if job.is_judged_last else None
-        if own is not None and error is not None:
-            self._store(own.after_failure(work.success_count))
-        elif own is not None:
-            own = own if files else self._baseline(spec.output.uri)  # without a part, `begin` has not run
-            self._store(own.after_success(errors, has_share=self._has_share))
+        if own is not None:
+            own = own if files or error else self._baseline(spec.output.uri)  # without a part, `begin` has not run
+            self._store(own.after(work, errors, is_rejected=bool(error), has_share=self._has_share))
         return Verdict(work.old_error_count, error)
 
     def _baseline(self, uri: str) -> Baseline:

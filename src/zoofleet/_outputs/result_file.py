@@ -236,3 +236,12 @@ def errors_with_path(path: Path) -> Iterator[None]:
         if error.errno is not None and error.filename is None:
             error.filename = str(path)
         raise
+
+
+def replace_file(path: Path, data: bytes) -> None:
+    """Atomically write a file, and create its folder if needed."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_name(".zoofleet.part")
+    with errors_with_path(path):
+        partial.write_bytes(data)
+    partial.replace(path)

@@ -110,12 +110,10 @@ class Baseline:
             f"{share:g} allows; fix their cause, or accept them by running once with --max-error-share 1"
         )
 
-    def after_failure(self, success_count: int) -> Baseline:
-        """Return the baseline to store after a rejected run."""
-        return replace(self, carried_count=self.carried_count + success_count)
-
-    def after_success(self, errors: Collection[str], *, has_share: bool) -> Baseline | None:
-        """Return the baseline to store after a job has succeeded with these errors. None if the rows tell the same."""
+    def after(self, work: Work, errors: Collection[str], *, is_rejected: bool, has_share: bool) -> Baseline | None:
+        """Return the baseline to store after a run with these errors. None if the rows tell the same."""
+        if is_rejected:
+            return replace(self, carried_count=self.carried_count + work.success_count)
         pending = self.pending.difference(errors)
         may_lack_rows = has_share and self.has_history and errors  # an outage does not replace a stored success
         return Baseline(self.accepted.union(errors), pending, None) if pending or may_lack_rows else None

@@ -10,7 +10,7 @@ from zoofleet._client.outputs import files_of
 from zoofleet._client.skip_done import local_outputs
 from zoofleet._export.report import Report
 from zoofleet._outputs.earlier_outputs import RESULTS_FILE, read_output
-from zoofleet._outputs.result_file import errors_with_path
+from zoofleet._outputs.result_file import replace_file
 from zoofleet._portable import path_of
 from zoofleet._reruns.baseline import BASELINE_FILE, Baseline, Work
 from zoofleet._reruns.merged_results import is_among
@@ -65,20 +65,16 @@ class FolderJudge:
             skipped_count=report.skipped_count,
             task_count=len(self._submission.tasks),
         )
-        if self._applies_share and (error := self._all.rejection(self._share or 0, work)):
+        if error := self._all.rejection(self._share or 0, work) if self._applies_share else None:
             report.reject(error)
-            self._store(self._own.after_failure(work.success_count))
-        else:
-            self._store(self._own.after_success(report.error_keys, has_share=self._share is not None))
+        has_share = self._share is not None
+        self._store(self._own.after(work, report.error_keys, is_rejected=bool(error), has_share=has_share))
 
     def _store(self, baseline: Baseline | None) -> None:
-        path = self._folder / BASELINE_FILE
         if baseline is None:
-            path.unlink(missing_ok=True)
-            return
-        with errors_with_path(path):
-            (temporary := path.with_name(f"{BASELINE_FILE}.new")).write_bytes(baseline.encoded())
-            temporary.replace(path)
+            (self._folder / BASELINE_FILE).unlink(missing_ok=True)
+        else:
+            replace_file(self._folder / BASELINE_FILE, baseline.encoded())
 
 
 def _baseline_of(location: str) -> Baseline:

@@ -13,12 +13,13 @@ import numpy as np
 from zoofleet._evaluate.files import locate, read_text
 from zoofleet._evaluate.matching import distinct
 from zoofleet._export.datasets.classes import ModelClasses
-from zoofleet._export.datasets.layout import VISIBLE, Layout, replace_file, shape_name, split_of
+from zoofleet._export.datasets.layout import VISIBLE, Layout, shape_name, split_of
 from zoofleet._export.datasets.polygons import Points
 from zoofleet._media.drawing.primitives import PERSON_SKELETON
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.delta.log_copy import Opener
 from zoofleet._outputs.flat_table import PERSON_KEYPOINTS
+from zoofleet._outputs.result_file import replace_file
 from zoofleet.errors import InvalidArgumentError
 
 _KINDS: Final = ("instances", "person_keypoints")

@@ -18,11 +18,12 @@ from zoofleet._evaluate.class_lists import read_class_list
 from zoofleet._evaluate.files import listed, read_text
 from zoofleet._evaluate.splits import declared_splits, find_configs, read_settings
 from zoofleet._export.datasets.classes import ModelClasses
-from zoofleet._export.datasets.layout import Layout, replace_file, shape_name, split_of
+from zoofleet._export.datasets.layout import Layout, shape_name, split_of
 from zoofleet._export.datasets.polygons import joined
 from zoofleet._model_files.label_files import read_labels
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.delta.log_copy import Opener
+from zoofleet._outputs.result_file import replace_file
 from zoofleet.errors import UsageError
 
 _SAMPLED_LINES: Final = 1000

@@ -22,7 +22,6 @@ from zoofleet._media import rle
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.delta.log_copy import Opener
 from zoofleet._outputs.flat_table import keypoint_names
-from zoofleet._outputs.result_file import errors_with_path
 from zoofleet._portable import shell_word
 from zoofleet.errors import UsageError
 
@@ -35,15 +34,6 @@ _SPLITS: Final = {"train": ("train", "training"), "val": ("val", "valid", "valid
 def split_of(folder: str) -> str | None:
     """Return `train`, `val` or `test` if a folder has the name of such a split."""
     return next((split for split, names in _SPLITS.items() if folder.lower() in names), None)
-
-
-def replace_file(path: Path, data: bytes) -> None:
-    """Atomically write a file, and create its folder if needed."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(".zoofleet.part")
-    with errors_with_path(path):
-        partial.write_bytes(data)
-    partial.replace(path)
 
 
 def shape_name(keypoint_count: int, *, has_masks: bool) -> str:

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from zoofleet._export.datasets.classes import ModelClasses
-from zoofleet._export.datasets.layout import replace_file
 from zoofleet._formats import Format
 from zoofleet._media.own_outputs import DATASET_FILE
+from zoofleet._outputs.result_file import replace_file
 from zoofleet.errors import FailedPreconditionError
 
 _VERSION: Final = 2

@@ -11,7 +11,7 @@ from zoofleet._catalog.labels import labels_of
 from zoofleet._evaluate.files import listed
 from zoofleet._export.datasets.classes import ModelClasses
 from zoofleet._export.datasets.images import image_of, stored_bytes
-from zoofleet._export.datasets.layout import replace_file, shape_name
+from zoofleet._export.datasets.layout import shape_name
 from zoofleet._export.datasets.layouts import LAYOUTS
 from zoofleet._export.datasets.origins import Origin, Origins
 from zoofleet._export.datasets.placement import Placement
@@ -20,6 +20,7 @@ from zoofleet._formats import Format
 from zoofleet._outputs.delta.log_copy import Opener
 from zoofleet._outputs.flat_table import Records
 from zoofleet._outputs.input_rows import key_of
+from zoofleet._outputs.result_file import replace_file
 from zoofleet._portable import locked
 from zoofleet._terminal.console import counted
 from zoofleet.errors import FailedPreconditionError, MediaNotFoundError, UsageError, ZoofleetError

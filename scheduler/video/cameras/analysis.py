@@ -194,7 +194,10 @@ class Analysis:
             if response is grpc.aio.EOF or response.HasField("summary"):
                 has_error = response is not grpc.aio.EOF and response.summary.HasField("error")
                 return from_status(response.summary.error) if has_error else SourceUnavailableError("the source ended")
-            if response.HasField("info") or (joined := joiner.add(response)) is None:
+            if response.HasField("info"):
+                self._recorder.note_source(response.info)
+                continue
+            if (joined := joiner.add(response)) is None:
                 continue
             if isinstance(frame := joined[1], ZoofleetError):
                 return frame

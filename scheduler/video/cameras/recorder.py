@@ -70,12 +70,16 @@ class Recorder:
         """The id of the worker that sends frames; empty during an outage."""
         return self._worker_id
 
+    def note_source(self, info: vision_pb2.VideoInfo) -> None:
+        """Note a worker's description of the video. The next commit stores its warning."""
+        self._status.source_warning = info.warning
+
     async def take_over(self, load: float) -> None:
         """Commit the stream's state at the start of a lease, with an outage record if it was interrupted."""
         stream, status = self._lease.stream, self._status
         records = []
         if stream.cause == Outage.CAUSE_UPDATED:
-            status.faint_track_count, status.needed_score_threshold = 0, 0.0
+            status.faint_track_count, status.needed_score_threshold, status.source_warning = 0, 0.0, ""
         if status.state == StreamStatus.STATE_RUNNING:
             cause = Outage.CAUSE_PAUSED if stream.is_paused else stream.cause or Outage.CAUSE_SCHEDULER
             records = [self._outage(cause)]

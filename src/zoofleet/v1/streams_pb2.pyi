@@ -186,6 +186,7 @@ class StreamStatus(message.Message):
     NEEDED_FRAMES_PER_SECOND_FIELD_NUMBER: builtins.int
     FAINT_TRACK_COUNT_FIELD_NUMBER: builtins.int
     NEEDED_SCORE_THRESHOLD_FIELD_NUMBER: builtins.int
+    SOURCE_WARNING_FIELD_NUMBER: builtins.int
     state: StreamStatus.State.ValueType
     """The current state."""
     worker: builtins.str
@@ -216,6 +217,8 @@ class StreamStatus(message.Message):
     """The tracks that crossed a line without ever reaching the score threshold, since the stream was last changed."""
     needed_score_threshold: builtins.float
     """The score threshold at which those tracks would count. 0 if there are none."""
+    source_warning: builtins.str
+    """A warning about the camera's video, such as that it has non-square pixels. Empty if there is none."""
     @builtins.property
     def last_error(self) -> status_pb2.Status:
         """The latest error of the camera, a worker or a task. It stays set after recovery."""
@@ -262,10 +265,11 @@ class StreamStatus(message.Message):
         needed_frames_per_second: builtins.float = ...,
         faint_track_count: builtins.int = ...,
         needed_score_threshold: builtins.float = ...,
+        source_warning: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["delay", b"delay", "last_error", b"last_error", "last_error_time", b"last_error_time", "last_frame_time", b"last_frame_time", "outage", b"outage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["counts", b"counts", "degraded_reason", b"degraded_reason", "delay", b"delay", "dropped_frame_count", b"dropped_frame_count", "faint_track_count", b"faint_track_count", "frame_count", b"frame_count", "frame_rate", b"frame_rate", "last_error", b"last_error", "last_error_time", b"last_error_time", "last_frame_time", b"last_frame_time", "load", b"load", "needed_frames_per_second", b"needed_frames_per_second", "needed_score_threshold", b"needed_score_threshold", "outage", b"outage", "outage_count", b"outage_count", "state", b"state", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["counts", b"counts", "degraded_reason", b"degraded_reason", "delay", b"delay", "dropped_frame_count", b"dropped_frame_count", "faint_track_count", b"faint_track_count", "frame_count", b"frame_count", "frame_rate", b"frame_rate", "last_error", b"last_error", "last_error_time", b"last_error_time", "last_frame_time", b"last_frame_time", "load", b"load", "needed_frames_per_second", b"needed_frames_per_second", "needed_score_threshold", b"needed_score_threshold", "outage", b"outage", "outage_count", b"outage_count", "source_warning", b"source_warning", "state", b"state", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -58,6 +58,8 @@ def describe(stream: Stream) -> Iterator[tuple[str, str]]:
         yield "rate", f"{stream.frame_rate:.1f} frames/s, {stream.delay:.2f} s delay, {stream.load:.0%} of a worker"
     if stream.degraded_reason:
         yield "degraded", f"[yellow]{escape(stream.degraded_reason)}[/]"
+    if stream.source_warning:
+        yield "warning", f"[yellow]{escape(stream.source_warning)}[/]"
     if stream.needed_frames_per_second:
         yield "warning", f"[yellow]{escape(sampling_warning(stream.needed_frames_per_second))}[/]"
     if stream.faint_track_count:

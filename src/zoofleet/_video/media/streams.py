@@ -69,7 +69,8 @@ def non_square_pixels(stream: VideoStream) -> str:
         return ""
     return (
         f"the video has non-square pixels ({ratio.numerator}:{ratio.denominator}), so models see distorted objects and "
-        'may miss them; convert it with ffmpeg -i IN -map_metadata 0 -vf "scale=trunc(iw*sar/2)*2:ih,setsar=1" OUT.mp4'
+        "may miss them; set the camera to a resolution with square pixels, or convert a file with "
+        'ffmpeg -i IN -map_metadata 0 -vf "scale=trunc(iw*sar/2)*2:ih,setsar=1" OUT.mp4'
     )
 
 

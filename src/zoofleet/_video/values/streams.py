@@ -161,6 +161,7 @@ class Stream:
         faint_track_count: the tracks that crossed a line without ever reaching the score threshold, since the stream
             was last changed.
         needed_score_threshold: the score threshold at which those tracks would count. 0 if there are none.
+        source_warning: a warning about the camera's video, such as that it has non-square pixels. It may be empty.
     """
 
     name: str
@@ -195,6 +196,7 @@ class Stream:
     needed_frames_per_second: float = 0.0
     faint_track_count: int = 0
     needed_score_threshold: float = 0.0
+    source_warning: str = ""
 
     @classmethod
     def from_proto(cls, proto: streams_pb2.Stream) -> Stream:
@@ -237,4 +239,5 @@ class Stream:
             needed_frames_per_second=status.needed_frames_per_second,
             faint_track_count=status.faint_track_count,
             needed_score_threshold=status.needed_score_threshold,
+            source_warning=status.source_warning,
         )

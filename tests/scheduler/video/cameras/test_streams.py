@@ -15,6 +15,7 @@ from tests.support.scheduler.keda import Keda
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, OutageCause, StreamOutput, StreamState, VideoTask
+from zoofleet._video.cli.stream_views import describe
 from zoofleet._wire.levels import EXTENDED, level_of
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
 from zoofleet.scheduler.video.cameras import analysis, retries
@@ -286,3 +287,15 @@ async def test_a_fingerprint_is_checked_and_reaches_only_workers_that_know_it(cl
     stream = await client.add_stream("door", "rtsps://camera/a", TASK, tls_fingerprint=printed)
     assert stream.tls_fingerprint == "ab" * 32
     assert level_of(Stream(tls_fingerprint=stream.tls_fingerprint)) > EXTENDED
+
+
+async def test_a_warning_about_the_source_is_shown_until_it_is_replaced(cluster, client):
+    await cluster.start_worker("w", "--extended")
+    await client.add_stream("door", "rtsp://camera/squeezed", TASK)
+    await client.add_stream("yard", "rtsp://camera/a", TASK)
+    assert "non-square pixels" in dict(describe(await reaches(client, "door")))["warning"]
+    assert not (await reaches(client, "yard")).source_warning
+    assert (await client.pause_stream("door")).source_warning == "non-square pixels"
+    await client.add_stream("door", "rtsp://camera/b", TASK, replace=True)
+    await client.resume_stream("door")
+    assert not (await reaches(client, "door")).source_warning

@@ -211,3 +211,18 @@ def test_a_dwell_time_does_not_depend_on_the_frame_rate(rate):
 def test_a_hidden_crossing_has_the_same_time_at_a_line_and_a_zone(back):
     objects = [person(300, 0, 3, 50), person(300 + 50 * back, back, 12, 50)]
     assert (run(objects)[0], run(objects, RIGHT)[0]) == ([("in", 4)], [("enter", 4)])
+
+
+@pytest.mark.parametrize("seconds", [4.2, 12], ids=["end", "lost"])
+@pytest.mark.parametrize(("frames_past", "events"), [(1, []), (3, []), (4, [("in", 4)])])
+def test_jitter_in_the_last_boxes_along_a_line_is_no_crossing(seconds, frames_past, events):
+    def walker(time):
+        return person(505 if time > 4.1 - frames_past / 5 else 485, 0, 4, y=200 + 100 * time)(time)
+
+    assert run([walker], seconds=seconds)[0] == events
+
+
+def test_a_box_that_jitters_back_as_its_object_leaves_the_frame_makes_no_second_crossing():
+    edge = VideoTask(Detect("ssd300_vgg16"), lines=[Line.parse("edge=0.93,1,0.93,0")]).to_proto()
+    leaving = [person(746, 0, 2, 100, size=(120, 300)), person(929, 2.01, 2.05, size=(140, 300))]
+    assert [kind for kind, _ in run(leaving, edge, rate=25)[0]] == ["in"]

@@ -11,7 +11,16 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from zoofleet._video.tracking.counting import FIRST_MARGIN, CountedFrame, Counter, Sighting
-from zoofleet._video.tracking.geometry import BEYOND_EDGE, Polygon, Segment, edge_points, exit_point, position_of
+from zoofleet._video.tracking.geometry import (
+    BEYOND_EDGE,
+    Polygon,
+    Segment,
+    center_of,
+    edge_points,
+    exit_point,
+    position_of,
+    unclipped_velocity,
+)
 from zoofleet._video.tracking.objects import SPLIT_SECONDS, CountedObject, Side, Visit, margin_of
 from zoofleet._video.tracking.tracker import Step
 from zoofleet._video.values.votes import vote_of
@@ -30,6 +39,11 @@ _LEFT_EDGE_SHARE: Final = 0.5
 
 _START_SECONDS: Final = 1.0
 """An object that appears this early in a video may have been in view before the video began."""
+
+_JITTER_FRAMES: Final = 3
+_LEAST_SLOPE: Final = 0.5
+"""Jitter can put a box just past a line for `_JITTER_FRAMES` frames. If the object vanishes then, it has crossed only
+if its speed across the line was at least `_LEAST_SLOPE` times its speed along it."""
 
 _MAX_DELAY_SECONDS: Final = 30.0
 
@@ -125,7 +139,9 @@ class DecidingCounter(Counter):
                 continue
             if not edge and side.frames == 1 and found.appeared == found.seen:
                 continue  # a single box of a lost object may be a stray one
-            if edge and side.is_clear and not side.is_pending:
+            if side.is_pending and side.frames <= _JITTER_FRAMES and not _heads_across(found, side, line, self._size):
+                continue
+            if edge and side.is_clear:
                 side.move(*line.place_of(*edge))
             if side.is_pending:
                 side.change(is_clear=False)
@@ -307,6 +323,16 @@ class DecidingCounter(Counter):
             seconds = round(self._time - found.first_event, 6)
             revision = vision_pb2.CategoryRevision(track_id=found.track_id, category=found.category, seconds=seconds)
             self.revisions[found.track_id] = revision
+
+
+def _heads_across(found: CountedObject, side: Side, line: Segment, size: tuple[int, int]) -> bool:
+    """Return whether an object was stationary or moving toward the other side of a line, rather than along it."""
+    (x, y), (first_x, first_y) = center_of(found.box), center_of(found.origin)
+    dx, dy = unclipped_velocity(found.box, found.velocity, size) or (x - first_x, y - first_y)
+    inward, along = line.dx * dy - line.dy * dx, line.dx * dx + line.dy * dy
+    if not found.velocity:  # it is visible at the video's end, and may have turned around since its origin
+        return abs(inward) >= _LEAST_SLOPE * abs(along)
+    return (-inward if side.inner else inward) >= _LEAST_SLOPE * abs(along)
 
 
 def _is_crossed(line: Segment, side: Side, start: tuple[float, float]) -> bool:

@@ -12,11 +12,13 @@ from zoofleet.v1 import vision_pb2
 
 __all__ = [
     "BEYOND_EDGE",
+    "EDGE_SHARE",
     "Polygon",
     "Segment",
     "center_of",
     "covered_share",
     "edge_points",
+    "edge_rooms",
     "exit_point",
     "iou",
     "leaves_frame",
@@ -24,12 +26,13 @@ __all__ = [
     "position_of",
     "sides_of",
     "touching",
+    "unclipped_velocity",
 ]
 
 BEYOND_EDGE: Final = 1.0
 """An object that is out of view counts as this many pixels outside the frame, and so past a line on its edge."""
 
-_EDGE_SHARE: Final = 0.1
+EDGE_SHARE: Final = 0.1
 """A box touches the frame's edge if it is within this fraction of its own width or height from it."""
 
 
@@ -55,6 +58,18 @@ def leaves_frame(box: Sequence[float], velocity: Sequence[float], size: tuple[in
     return not (0 < x + dx < size[0] and 0 < y + dy < size[1])
 
 
+def edge_rooms(box: Sequence[float], size: Sequence[int]) -> tuple[float, float, float, float]:
+    """Return a box's distances from the left, top, right and bottom of a (W, H) frame, in its own widths or heights."""
+    width, height = sides_of(box)
+    return box[0] / width, box[1] / height, (size[0] - box[2]) / width, (size[1] - box[3]) / height
+
+
+def unclipped_velocity(box: Sequence[float], velocity: Sequence[float], size: tuple[int, int]) -> list[float]:
+    """Return an object's velocity, given its box's. A box that the frame's edge clips moves half as fast."""
+    rooms = edge_rooms(box, size)
+    return [2 * speed if min(rooms[axis::2]) <= EDGE_SHARE else speed for axis, speed in enumerate(velocity)]
+
+
 def exit_point(
     box: Sequence[float], velocity: Sequence[float], size: tuple[int, int], is_centered: bool
 ) -> tuple[float, float] | None:
@@ -66,14 +81,14 @@ def exit_point(
     point = list(position_of(box, is_centered))
     for axis, (speed, side) in enumerate(zip(velocity, sides_of(box), strict=False)):
         room = size[axis] - box[axis + 2] if speed > 0 else box[axis]
-        if room <= _EDGE_SHARE * side and abs(speed) >= max(room + side / 2, abs(velocity[1 - axis]) / 2):
+        if room <= EDGE_SHARE * side and abs(speed) >= max(room + side / 2, abs(velocity[1 - axis]) / 2):
             point[axis] = size[axis] + BEYOND_EDGE if speed > 0 else -BEYOND_EDGE
             return point[0], point[1]
     return None
 
 
 def edge_points(
-    box: Sequence[float], size: tuple[int, int], is_centered: bool, share: float = _EDGE_SHARE
+    box: Sequence[float], size: tuple[int, int], is_centered: bool, share: float = EDGE_SHARE
 ) -> list[tuple[float, float]]:
     """Return the anchor point of a box, moved past each edge of a (W, H) frame within `share` of the box's size.
 

@@ -22,13 +22,14 @@ COUNTS = [("door", "green", "0", "1"), ("door", "red", "1", "0"), ("quiet", "", 
 EVENTS = [("door", "in", "red"), ("door", "out", "green")]
 
 
-def record(name, fps=10, pixel_ratio=Fraction(1)):
+def record(name, fps=10, pixel_ratio=Fraction(1), boxes_at=None):
     """Write 20 frames, in which a red box crosses the middle to the right, and a green one to the left."""
     with av.open(name, "w") as container:
         stream = container.add_stream("libx264", fps, {"crf": "5"}, width=192, height=192)
         stream.codec_context.sample_aspect_ratio = pixel_ratio
         for step in range(0, 100, 5):
             boxes = {"red": (30 + step, 20, 66 + step, 70), "green": (126 - step, 110, 162 - step, 160)}
+            boxes = boxes_at(step) if boxes_at else boxes
             frame = Image.open(io.BytesIO(graphs.picture((192, 192), **boxes))).convert("RGB")
             container.mux(stream.encode(av.VideoFrame.from_image(frame)))
         container.mux(stream.encode())
@@ -159,7 +160,8 @@ def test_a_category_that_counts_nothing_is_doubted(clip, line):
     run = f"{line} -m {DETECTOR} --line door=0.5,0.5,0.5,0 --no-annotate"
     ended = command(f"{run} --category green")
     assert ended.code == 0 and "nothing was counted with --category green." in ended.err
-    assert "nothing was counted" not in command(f"{run} --category red").err
+    assert "nothing was counted" not in command(f"{run} --category red").err.lower()
+    assert "Nothing was counted with --category green." in command(f"{run} --category red --category green").err
 
 
 def test_a_report_warns_if_a_line_has_moved_between_videos(clip):
@@ -185,3 +187,15 @@ def test_non_square_pixels_get_a_warning(client, line, ratio, warns):
     record("clip.mp4", pixel_ratio=ratio)
     ended = command(f"{line} clip.mp4 -m {DETECTOR} {REGIONS}")
     assert (ended.code, "has non-square pixels" in ended.out + ended.err) == (0, warns)
+
+
+@pytest.mark.parametrize("line", ["submit", "video --no-annotate", "submit --output-format delta --out t --manifest"])
+def test_an_object_that_crosses_behind_another_gets_a_warning_in_each_run(client, line):
+    def boxes_at(step):
+        behind = {"green": (22 + step, 80, 52 + step, 110)} if step >= 40 else {}
+        return behind | {"red": (10 + step, 60, 40 + step, 90)}
+
+    record("clip.mp4", boxes_at=boxes_at)
+    for _ in range(2):
+        ended = command(f"{line} clip.mp4 -m {DETECTOR} --line door=0.2,1,0.2,0")
+        assert (ended.code, (ended.out + ended.err).count("'door' may have missed 1 object")) == (0, 1)

@@ -68,7 +68,7 @@ _COUNTED_KEYS: Final = (
 )
 
 
-TABLE_KEYS: Final = tuple(dict.fromkeys((*_COUNTED_KEYS, *KEYS)))
+TABLE_KEYS: Final = tuple(dict.fromkeys((*_COUNTED_KEYS, *KEYS, "image_size")))
 """The record keys that the counts, the events and the objects need."""
 
 

@@ -25,6 +25,7 @@ from zoofleet._outputs.json_lines import counted_again, file_records, is_video_f
 from zoofleet._outputs.written_files import WrittenFiles
 from zoofleet._portable import shell_word
 from zoofleet._terminal.console import counted, notice, warn
+from zoofleet._video.export.doubtful_tracks import DoubtfulTracks
 from zoofleet._video.footage import findings
 from zoofleet._video.outputs.count_tables import write_csv
 from zoofleet._video.outputs.region_files import read_joined, read_regions, read_video_path
@@ -61,12 +62,14 @@ class Tables:
         history: returns the counts for a length of periods. None if the results have no counts.
         event_columns, events: the column names and rows of the events.
         objects: returns the rows of the objects with times in a time zone. They are empty if no task tracks.
+        doubts: warnings about lines and zones at which two objects may have counted as one.
     """
 
     history: Callable[[Per], CountHistory] | None
     event_columns: Sequence[str]
     events: Sequence[Record]
     objects: Callable[[tzinfo], Sequence[Record]]
+    doubts: Sequence[str]
 
 
 def folder_tables(folder: Path, zone: str) -> Tables:
@@ -120,17 +123,18 @@ def _tables(
     objects: Callable[[StoredTracks, tzinfo], Sequence[Record]],
     zone: str,
 ) -> Tables:
-    elapsed, tracks = ElapsedCounts(regions_of), StoredTracks()
+    elapsed, tracks, doubtful = ElapsedCounts(regions_of), StoredTracks(), DoubtfulTracks()
 
     def summed() -> Iterator[Record]:
         for record in records:
             elapsed.add(record)
-            tracks.add(record)
+            if file := tracks.add(record):
+                doubtful.add(file, record)
             yield record
 
     columns, events = event_rows(summed(), time_zones.time_zone(zone))
     history = partial(_history, location, elapsed, zone) if elapsed else None
-    return Tables(history, columns, events, partial(objects, tracks))
+    return Tables(history, columns, events, partial(objects, tracks), list(doubtful.warnings(events)))
 
 
 def _history(location: str, elapsed: ElapsedCounts, zone: str, per: Per) -> CountHistory:
@@ -239,8 +243,10 @@ def _save(
         if history is not None and _EVENTS in targets:
             count = _write(targets[_EVENTS], tables.event_columns, tables.events)
             saved[_EVENTS] = Saved(targets[_EVENTS], counted(count, "event"))
-            if report.counted_categories and not count:
-                _warn_of_categories(report.counted_categories)
+            if unseen := report.counted_categories.difference(event["category"] for event in tables.events):
+                _doubt_categories(unseen, has_events=bool(count))
+            for doubt in tables.doubts if report.count_zone else ():
+                warn(doubt)
     if _OBJECTS in targets:
         zone = time_zones.time_zone(report.track_zone or time_zones.local_time_zone())
         if rows := _warned(partial(tables.objects, zone), f"the objects of {location}", report):
@@ -250,12 +256,17 @@ def _save(
     return saved
 
 
-def _warn_of_categories(categories: Iterable[str]) -> None:
+def _doubt_categories(categories: Iterable[str], *, has_events: bool) -> None:
+    """Name the chosen categories that have no event. That is common if others have events, so it is then no warning."""
     options = " ".join(f"--category {shell_word(each)}" for each in sorted(categories))
-    warn(
-        f"nothing was counted with {options}. If objects did pass, run the command without --category: a model may "
-        "give them other names, especially if it sees them from above"
+    advice = (
+        "If such objects did pass, run the command without --category: a model may give them other names, especially "
+        "if it sees them from above"
     )
+    if has_events:
+        notice(f"Nothing was counted with {options}. {advice}.")
+    else:
+        warn(f"nothing was counted with {options}. {advice}")
 
 
 def _warned(read: Callable[[], _T], subject: str, report: Report) -> _T | None:

@@ -16,7 +16,7 @@ from zoofleet._video.footage.video_names import zone_of
 from zoofleet._video.values.recordings import TOLERANCE, limits_in
 from zoofleet.v1 import ranges_pb2, vision_pb2
 
-__all__ = ["PREFIX", "Findings"]
+__all__ = ["PREFIX", "Findings", "clock"]
 
 PREFIX: Final = "the footage "
 """The start of every warning about a finding."""
@@ -77,7 +77,7 @@ class Findings:
         """Add the flaws of the analyzed frame at `seconds` from the start of `video`."""
         seconds = round(seconds, 3)
         if gap_seconds:
-            self._add_gap(gap_seconds, f"in {video} before {_clock(seconds)}")
+            self._add_gap(gap_seconds, f"in {video} before {clock(seconds)}")
         for topic, is_found in ((_DAMAGE, damaged), (_JUMP, after_jump)):
             if is_found:
                 self._add(topic + video, _Finding(1, seconds, seconds))
@@ -122,7 +122,7 @@ class Findings:
             length = f"{gaps.size:.0f} s" if gaps.size < 3600 else f"{gaps.size / 3600:.1f} hours"
             yield f"{PREFIX}has {number} {length} {gaps.place}"
         for topic, finding in sorted(self._topics.items()):
-            first, last = _clock(finding.first_seconds), _clock(finding.last_seconds)
+            first, last = clock(finding.first_seconds), clock(finding.last_seconds)
             if topic.startswith(_DAMAGE):
                 when = f"at {first}" if first == last else f"between {first} and {last}"
                 yield f"{PREFIX}of {topic.removeprefix(_DAMAGE)} is damaged {when}, so results there may be wrong"
@@ -163,7 +163,7 @@ class Findings:
         self._topics[topic] = finding if known is None else known.merged(finding)
 
 
-def _clock(seconds: float) -> str:
+def clock(seconds: float) -> str:
     """Format seconds from the start of a video as a player does, such as `0:03:02.4`."""
     minutes, tenths = divmod(round(10 * seconds), 600)
     return f"{minutes // 60}:{minutes % 60:02}:{tenths / 10:04.1f}"

@@ -1,6 +1,7 @@
 """Counting stored tracks again equals a fresh run, and all tables agree on times and categories."""
 
 import random
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -147,6 +148,17 @@ def test_a_jobs_counts_and_the_printed_totals_have_the_final_category(capsys):
     assert found[-1].results[0].outcome.counts.lines[0].category == "car"
     assert "middle, truck: 1 in" in (text := capsys.readouterr().out) and "car" not in text
     assert counts.history().to_pandas()["category"].tolist() == ["truck", "truck"]
+
+
+def test_piped_totals_say_which_digest_is_which_model(capsys, monkeypatch):
+    monkeypatch.setattr("zoofleet._video.export.counts.is_read_by_script", lambda: True)
+    frame, totals = analyze([person(400, 0, 4, 60)], **REGIONS)[1][-1], Totals({"a": "a.onnx", "b": "b.onnx"})
+    results = [replace(frame.results[0], model=f"digest-{name}", model_name=name) for name in "ab"]
+    totals.add(replace(frame, results=results))
+    totals.print()
+    out, err = capsys.readouterr()
+    assert err.splitlines() == ["digest-a is a.onnx.", "digest-b is b.onnx."]
+    assert "digest-b" in out and ".onnx" not in out
 
 
 def test_a_false_object_has_a_low_mean_score():

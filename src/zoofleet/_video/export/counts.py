@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from zoofleet._terminal.console import escape, is_read_by_script, stdout
+from zoofleet._terminal.console import escape, is_read_by_script, notice, stdout
 
 if TYPE_CHECKING:
     from zoofleet import CountEvent, Counts, FrameResults
@@ -67,7 +67,7 @@ class Totals:
 
     def __init__(self, names: Mapping[str, str] = {}, tasks: Sequence[vision_pb2.Task] = ()) -> None:
         self._tasks = {task.model_name or task.model: task.video for task in tasks}
-        self._names = {} if is_read_by_script() else names
+        self._names = names
         self._latest: dict[tuple[str, str], tuple[Counts, str]] = {}
         self._events: dict[tuple[str, str], list[CountEvent]] = defaultdict(list)
         self._categories: dict[tuple[str, str], dict[int, str]] = defaultdict(dict)
@@ -87,9 +87,14 @@ class Totals:
 
         Each heading names the video or camera if the frames came from a job, and the model if there are several.
         """
-        several = len({model for _, model in self._latest}) > 1
+        names = {model: self._names.get(task, task) for (_, model), (_, task) in sorted(self._latest.items())}
+        several = len(names) > 1
+        if is_read_by_script():  # its headings must stay as in earlier releases
+            for model in (model for model, name in names.items() if several and name != model):
+                notice(f"{model} is {names[model]}.")
+            names = {}
         for (video, model), (counts, task) in sorted(self._latest.items()):
-            if heading := " ".join(filter(None, (video, self._names.get(model, model) if several else ""))):
+            if heading := " ".join(filter(None, (video, names.get(model, model) if several else ""))):
                 stdout().print(escape(heading), soft_wrap=True)
             revised = _revised(counts, self._events[video, model], self._categories[video, model])
             lines = [*count_lines(revised), *self._quiet_lines(counts, task)]

@@ -58,8 +58,8 @@ def test_other_neighbors_are_not_reported(others):
 
 
 def test_one_doubt_among_many_crossings_is_not_reported():
-    crowd = [person(400, start, start + 6, 100, y=900) for start in range(0, 40, 2)]
-    assert doubts(records([LEADER, EMERGING, *crowd], seconds=50)) == []
+    crowd = [person(400, start, start + 6, 100, y=900) for start in range(0, 70, 2)]
+    assert doubts(records([LEADER, EMERGING, *crowd], seconds=80)) == []
 
 
 @pytest.mark.parametrize(("left", "turn", "count"), [(0, 15, 1), (0.1, 15, 0), (0, 100, 0)])
@@ -67,3 +67,19 @@ def test_a_visit_that_turns_around_at_the_edge_is_reported(left, turn, count):
     objects = [person(turn + 200, 0, 4, -50), person(turn + 5, 4.1, 8, 50)]
     found = doubts(records(objects, {"zones": [Zone.parse(f"hall={left},0,0.5,0,0.5,1,{left},1")]}))
     assert ["'hall', 1 object turned around" in each for each in found] == [True] * count
+
+
+def test_a_companion_that_emerges_just_before_the_other_counts_is_reported():
+    assert len(doubts(records([LEADER, person(515, 2.8, 7, 100)]))) == 1
+
+
+def test_the_warning_names_one_of_several_models():
+    (warning,) = doubts(records([LEADER]), (row | {"model": "other"} for row in records([LEADER, EMERGING])))
+    assert "track 2 of other in a.mp4" in warning
+
+
+@pytest.mark.parametrize(("y", "count"), [(500, 1), (800, 0)])
+def test_a_visit_that_ends_behind_another_object_is_reported(y, count):
+    hall = {"zones": [Zone.parse("hall=0.3,0,0.7,0,0.7,1,0.3,1")]}
+    found = doubts(records([LEADER, person(230, 0, 2, 100, y=y)], hall))
+    assert ["'hall', 1 object vanished behind another" in each for each in found] == [True] * count

@@ -6,8 +6,10 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import product
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from zoofleet._terminal.console import counted
 from zoofleet._video.footage.findings import clock
 from zoofleet._video.reports.stored_tracks import TrackedFile
 from zoofleet._video.tracking.geometry import EDGE_SHARE, center_of, edge_rooms, sides_of, touching
@@ -16,8 +18,14 @@ from zoofleet._video.tracking.objects import HIDDEN_SECONDS
 _Box: TypeAlias = Sequence[float]
 _Row: TypeAlias = Mapping[str, Any]
 
-_MIN_SHARE: Final = 0.05
+_MIN_SHARE: Final = 0.03
 """A line or zone gets a warning if its doubtful tracks amount to this fraction of its crossings or entries."""
+
+_MARGIN_SECONDS: Final = 0.25
+"""The tolerance of a crossing's time, because an object counts only once it has passed the margin."""
+
+_STAY_SECONDS: Final = 1.0
+"""An object has hidden another only if it stays in view this much longer. Otherwise both may have gone the same way."""
 
 _HIDDEN: Final = (
     "the line {name!r} may have missed {objects} that crossed it behind another, such as {example}; put the line where "
@@ -26,6 +34,10 @@ _HIDDEN: Final = (
 _TURNED: Final = (
     "in the zone {name!r}, {objects} turned around at the frame's edge, such as {example}; such a track can be one "
     "object that left and another that came in, so keep the zone away from the edge to count both visits"
+)
+_CUT: Final = (
+    "in the zone {name!r}, {objects} vanished behind another, such as {example}; such a dwell time is too short, so "
+    "leave out the exits that events.csv marks as lost"
 )
 
 
@@ -80,7 +92,7 @@ class _FileTracks:
                 other = self.tracks[other_id]
                 way = (other.first.box, box) if sign > 0 else (box, other.last.box)
                 for event in events.get(other_id, ()) if _is_parallel(way, (track.first.box, track.last.box)) else ():
-                    is_near = 0 < sign * (end.pts - event["pts"]) <= HIDDEN_SECONDS
+                    is_near = -_MARGIN_SECONDS < sign * (end.pts - event["pts"]) <= HIDDEN_SECONDS
                     if is_near and event["type"] in ("in", "out") and event["name"] not in own:
                         found[event["name"]] = end.pts
         return found
@@ -95,6 +107,13 @@ class _FileTracks:
                 later = {each["name"] for each in own if each["pts"] > pts and each["type"] == "enter"}
                 found |= {name: pts for name, kind in latest.items() if kind == "enter" and name not in later}
         return found
+
+    def cut_visits(self, track_id: int, events: Mapping[int, Sequence[_Row]]) -> dict[str, float]:
+        """Return the zones in which a track was lost beside an object that stayed in view, each with its last pts."""
+        last = self.tracks[track_id].last
+        if not any(self.tracks[other_id].last.pts > last.pts + _STAY_SECONDS for other_id in last.neighbors):
+            return {}
+        return {each["name"]: last.pts for each in events.get(track_id, ()) if each["lost"]}
 
     def _note_ends(self, track_ids: Iterable[int]) -> None:
         for track_id in track_ids:
@@ -125,22 +144,23 @@ class DoubtfulTracks:
     def warnings(self, events: Sequence[_Row]) -> Iterator[str]:
         """Yield a warning for each line or zone with many doubtful tracks. `events` are the rows of `event_rows`."""
         by_track: dict[tuple[str, str], dict[int, list[_Row]]] = defaultdict(lambda: defaultdict(list))
-        totals: dict[str, int] = defaultdict(int)
+        totals: dict[tuple[str, str], int] = defaultdict(int)
         for event in events:
             by_track[event["video"], event["model"]][event.get("track_id", 0)].append(event)
-            totals[event["name"]] += event["type"] != "exit"
+            totals[event["name"], event["model"]] += event["type"] != "exit"
         doubts = defaultdict(list)
         for file, tracks in self._files.items():
             tracks.add(math.inf, {})  # ends the tracks of the last frame
-            for track_id in tracks.tracks:
-                for text, find in ((_HIDDEN, tracks.hidden_crossings), (_TURNED, tracks.turns)):
-                    for name, pts in find(track_id, by_track[file.video, file.origin.model]).items():
-                        doubts[name, text].append((file.video, pts, track_id))
-        for (name, text), places in sorted(doubts.items()):
-            if len(places) >= _MIN_SHARE * totals[name]:
+            checks = {_HIDDEN: tracks.hidden_crossings, _TURNED: tracks.turns, _CUT: tracks.cut_visits}
+            for track_id, (text, check) in product(tracks.tracks, checks.items()):
+                for name, pts in check(track_id, by_track[file.video, file.origin.model]).items():
+                    doubts[name, file.origin.model, text].append((file.video, pts, track_id))
+        has_one_model = len({file.origin.model for file in self._files}) == 1
+        for (name, model, text), places in sorted(doubts.items()):
+            if len(places) >= _MIN_SHARE * totals[name, model]:
                 video, pts, track_id = min(places)
-                objects = "1 object" if len(places) == 1 else f"{len(places):,} objects"
-                yield text.format(name=name, objects=objects, example=f"track {track_id} in {video} at {clock(pts)}")
+                example = f"track {track_id}{'' if has_one_model else f' of {model}'} in {video} at {clock(pts)}"
+                yield text.format(name=name, objects=counted(len(places), "object"), example=example)
 
 
 def _is_parallel(first: tuple[_Box, _Box], second: tuple[_Box, _Box]) -> bool:

@@ -42,6 +42,8 @@ class ResultFile:
         self._held: list[bytes] = []
         self.written = WrittenFiles(path, has_backup_folder=True)
         self._checksum: Checksum | None = None
+        self._is_changing = False
+        """Whether the logged checksum may belong to a change that was interrupted. Sorting keeps the file's size."""
         path.parent.mkdir(parents=True, exist_ok=True)
         self._is_new = not os.path.lexists(path)
         with ExitStack() as stack:
@@ -109,9 +111,11 @@ class ResultFile:
             if self.written.is_changed(self.path, checksum) and not self.written.is_torn(self.path):
                 self.written.back_up(self.path)
             self._expect(checksum)
+            self._is_changing = False
 
     def _expect(self, checksum: Checksum) -> None:
         """Log the checksum that the file will have after the next change, so that it is not taken for a user's edit."""
+        self._is_changing = True
         self.written.record({self.path: checksum})
         self._checksum = checksum
 
@@ -119,6 +123,7 @@ class ResultFile:
         self._protect()
         self._expect(Checksum.of(self.path, size))
         self._file.truncate(size)
+        self._is_changing = False
 
     def _write(self, data: bytes) -> None:
         self._protect()
@@ -126,6 +131,7 @@ class ResultFile:
             self._expect(self._checksum.extended(data))
         self._file.write(data)
         self._file.flush()  # so that killing the process loses no written record
+        self._is_changing = False
 
     def write(self, record: dict[str, Any]) -> None:
         """Write a record as one line.
@@ -156,6 +162,7 @@ class ResultFile:
                 ) from None
             finally:
                 self._file = _open_locked(self.path)
+            self._is_changing = False
             return
         file = _open_locked(other)
         try:
@@ -164,6 +171,7 @@ class ResultFile:
             file.close()
             raise
         self._file, file = file, self._file
+        self._is_changing = False
         file.close()
 
     def close(self) -> None:
@@ -182,7 +190,7 @@ class ResultFile:
 
     def _close_checksums(self) -> None:
         with suppress(OSError):  # a full disk was already reported, and the checksum log stays valid
-            if self._checksum is not None and os.fstat(self._file.fileno()).st_size != self._checksum.size:
+            if self._is_changing or (self._checksum and os.fstat(self._file.fileno()).st_size != self._checksum.size):
                 self._expect(Checksum.of(self.path))  # the last write failed, so log the actual content
             self.written.close()
 

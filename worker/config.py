@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -53,6 +54,20 @@ _DECODE_THREADS: Final = 8
 _CUDA_DECODE_THREADS: Final = 32
 """A thread decodes about 400 web images per second. With more threads, the GIL is the limit."""
 _RUN_ITEMS: Final = 64
+_SHORT_RUN_ITEMS: Final = 8
+"""Runs shrink to this size with many lanes, so that many threads decode a small job. Shorter runs cost GIL time."""
+
+_LANE_ITEMS: Final = 64
+"""Items in flight per lane: a batch each that runs, waits, is decoded and is read. One stream gets three quarters."""
+_LANE_BYTES: Final = 512 * _MIB
+"""Host memory needed to feed a lane: for decoding a photo of 50 megapixels, and for the items and frames in flight."""
+
+
+@functools.cache
+def _total_memory() -> int:
+    from zoofleet._serving.host_memory import host_memory  # a client reads the settings too, but may lack psutil
+
+    return host_memory()[1]
 
 
 def _targets(values: Sequence[str]) -> tuple[str, ...]:
@@ -224,7 +239,8 @@ class WorkerConfig(LimitSettings):
         "Threads for decoding and preprocessing.",
         unit="threads",
         minimum=1,
-        unset=f"one per available core, at most {_DECODE_THREADS}, on a CUDA device {_CUDA_DECODE_THREADS}",
+        unset=f"one per available core, at most {_DECODE_THREADS}, on a CUDA device {_CUDA_DECODE_THREADS}; on a CPU "
+        "at least one per inference thread, if memory allows",
         panel=_DEVICE,
     )
     memory_budget_bytes: int | None = setting(
@@ -365,7 +381,7 @@ class WorkerConfig(LimitSettings):
         "that are not part of a job.",
         unit="items",
         minimum=1,
-        unset=f"{_INFLIGHT_ITEMS}, on a CUDA device {_CUDA_INFLIGHT_ITEMS}",
+        unset=f"{_INFLIGHT_ITEMS} to {_CUDA_INFLIGHT_ITEMS} by threads, on a CUDA device {_CUDA_INFLIGHT_ITEMS}",
         panel=_LIMITS,
     )
     max_stream_items: int | None = setting(
@@ -373,7 +389,8 @@ class WorkerConfig(LimitSettings):
         "Maximum items in flight per stream.",
         unit="items",
         minimum=1,
-        unset=f"{_STREAM_ITEMS}, on a CUDA device {_CUDA_STREAM_ITEMS}; a quarter of that for large results",
+        unset=f"{_STREAM_ITEMS} to {_CUDA_STREAM_ITEMS} by threads, on a CUDA device {_CUDA_STREAM_ITEMS}; a quarter "
+        "of that for large results",
         panel=_LIMITS,
     )
     max_streams: int = setting(
@@ -445,13 +462,24 @@ class WorkerConfig(LimitSettings):
         given = {} if self.batch_sizes is _BATCH_SIZES else self.batch_sizes
         return given.get(kind, _CUDA_BATCH_SIZES[kind])
 
+    def resolved_fed_lanes(self) -> int:
+        """Return the number of lanes for which decoders and buffers are sized: all of them, if memory allows."""
+        if self.on_cuda:
+            return 1
+        return max(min(self.resolved_threads(), _total_memory() // self.device_sharers // _LANE_BYTES), 1)
+
+    def _default_inflight_items(self) -> int:
+        if self.on_cuda:
+            return _CUDA_INFLIGHT_ITEMS
+        return min(max(_LANE_ITEMS * self.resolved_fed_lanes(), _INFLIGHT_ITEMS), _CUDA_INFLIGHT_ITEMS)
+
     def resolved_inflight_items(self) -> int:
         """Return the most items that are worked on at once over all streams."""
-        return self.max_inflight_items or (_CUDA_INFLIGHT_ITEMS if self.on_cuda else _INFLIGHT_ITEMS)
+        return self.max_inflight_items or self._default_inflight_items()
 
     def resolved_stream_items(self, *, large_results: bool = False) -> int:
         """Return the most items of one stream that are worked on at once, given whether results may take megabytes."""
-        default = _CUDA_STREAM_ITEMS if self.on_cuda else _STREAM_ITEMS
+        default = self._default_inflight_items() * _STREAM_ITEMS // _INFLIGHT_ITEMS
         return self.max_stream_items or (default // 4 if large_results else default)
 
     def resolved_image_pixels(self) -> int:
@@ -468,11 +496,13 @@ class WorkerConfig(LimitSettings):
 
     def resolved_decode_threads(self) -> int:
         """Return the number of threads that decode and preprocess."""
-        return self.decode_threads or min(available_cores(), _CUDA_DECODE_THREADS if self.on_cuda else _DECODE_THREADS)
+        for_cores = min(available_cores(), _CUDA_DECODE_THREADS if self.on_cuda else _DECODE_THREADS)
+        return self.decode_threads or max(for_cores, self.resolved_fed_lanes())
 
     def resolved_run_items(self, *, large_results: bool = False) -> int:
         """Return the maximum bulk items that one thread decodes together. A stream has runs for all threads."""
         items = min(self.resolved_stream_items(large_results=large_results), self.resolved_inflight_items())
         threads = self.resolved_decode_threads()
+        most = max(2 * _RUN_ITEMS // max(self.resolved_fed_lanes(), 2), _SHORT_RUN_ITEMS)
         # A third of the items wait for the device or are on it.
-        return max(min(2 * items // (3 * max(threads, 2)), _RUN_ITEMS), 1)
+        return max(min(2 * items // (3 * max(threads, 2)), most), 1)

@@ -355,6 +355,7 @@ class Worker:
             feature_level=LEVEL,
             decode_threads=self._config.resolved_decode_threads(),
             video_decoders=self._vision.video_decoders,
+            lanes=self._pipeline.batcher.lane_count,
         )
 
 

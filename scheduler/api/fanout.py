@@ -18,7 +18,7 @@ from zoofleet._serving.handlers import check_size
 from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.levels import BASIC
-from zoofleet._wire.limits import BATCH_ITEMS, MAX_ITEM_ID_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
+from zoofleet._wire.limits import BATCH_ITEMS, MAX_ITEM_ID_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES, stream_window
 from zoofleet._wire.parts import cut, pack
 from zoofleet._wire.traffic import pool_of
 from zoofleet.scheduler.api.attempts import Replay
@@ -31,7 +31,7 @@ from zoofleet.v1 import vision_pb2
 _log: Final = logging.getLogger(__name__)
 
 _MAX_KEPT_BYTES: Final = STREAM_WINDOW_BYTES
-"""Maximum bytes that one stream buffers for resending if an extra worker is lost. It equals the client's window."""
+"""Maximum bytes that one stream buffers for resending if an extra worker is lost. It grows with the window."""
 
 _MAX_ALL_KEPT_BYTES: Final = 256 * 1024 * 1024
 """Maximum bytes that all streams of this scheduler buffer together. At this limit, extra workers get no items."""
@@ -124,6 +124,7 @@ class SpreadStream:
         """The ids of all workers that have or had a lane."""
         self._further: list[asyncio.Task[None]] = []
         self._kept_bytes = 0
+        self._max_kept_bytes = _MAX_KEPT_BYTES
         self._next_look = 0.0
         self._looked_load = 0.0
         """The lowest load among the stream's workers at the last failed search for an extra worker."""
@@ -175,6 +176,8 @@ class SpreadStream:
         if lane.keeps:
             _log.debug("extending a stream to %s", worker.name)
             self._further.append(serving)
+            window = stream_window(sum(each.worker.message.lanes for each in self._lanes[1:]))
+            self._max_kept_bytes = _MAX_KEPT_BYTES * window // STREAM_WINDOW
 
     async def _send(self, requests: AsyncIterator[bytes]) -> None:
         position = 0
@@ -284,8 +287,8 @@ class SpreadStream:
 
     def _has_room(self, lane: _Lane) -> bool:
         """Return whether a lane can accept an item without waiting."""
-        may_keep = self._kept_bytes < _MAX_KEPT_BYTES and self._router.kept_bytes < _MAX_ALL_KEPT_BYTES
-        is_free = not lane.outgoing.full() and len(lane.unanswered) < STREAM_WINDOW
+        may_keep = self._kept_bytes < self._max_kept_bytes and self._router.kept_bytes < _MAX_ALL_KEPT_BYTES
+        is_free = not lane.outgoing.full() and len(lane.unanswered) < stream_window(lane.worker.message.lanes)
         return is_free and (may_keep or not lane.keeps)
 
     def _remember(self, lane: _Lane, item_id: str, message: bytes) -> None:
@@ -297,7 +300,7 @@ class SpreadStream:
         if lane.keeps and item_id in lane.unanswered:
             lane.unanswered[item_id].append(message)
             self._count_buffered(len(message))
-            if self._kept_bytes > 2 * _MAX_KEPT_BYTES:
+            if self._kept_bytes > 2 * self._max_kept_bytes:
                 lane.keeps = False
                 for messages in lane.unanswered.values():
                     self._count_buffered(-sum(map(len, messages)))

@@ -12,7 +12,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.handlers import aborting, check_first, check_size
+from zoofleet._serving.handlers import aborting, announce_window, check_first, check_size
 from zoofleet._serving.server.services import VISION
 from zoofleet._video.wire.video_header import gather_options
 from zoofleet._wire import kinds
@@ -125,8 +125,10 @@ async def _serve_items(
         finally:
             tally.waiting = max(stream.unanswered, is_lost)
 
-    choose = functools.partial(router.choose, models, level=level, pool=pool_of(context.invocation_metadata()))
+    pool = pool_of(context.invocation_metadata())
+    choose = functools.partial(router.choose, models, level=level, pool=pool)
     with weights.keeping([request.task]):
+        await announce_window(context, router.lanes(models, level=level, pool=pool))
         await Attempts(router, models, choose, replay).run(attempt)
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zoofleet._serving.host_memory import host_memory
+from zoofleet._wire.limits import FEW_LANES
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.task_stream import Chunk
 from zoofleet.scheduler.fleet.chunk_sizing import Pace, expected_rate
@@ -95,7 +96,9 @@ class Admission:
 
     def _pace_of(self, worker: WorkerRecord) -> Pace:
         config = self._config
-        return Pace(worker.item_seconds, config.chunk_seconds, config.chunk_items, worker.free_bytes)
+        return Pace(
+            worker.item_seconds, config.chunk_seconds, config.chunk_items, worker.free_bytes, worker.message.lanes
+        )
 
     @property
     def has_stalled(self) -> bool:
@@ -131,6 +134,9 @@ class Admission:
         room = window - promised - held + min(stalled, _ALL_WINDOWS * self._worker.window)
         if room < min(most, (window + 1) // 2) or size >= self._max_bytes(workers) or self._is_busy(running):
             return 0
+        if workers > 1 and (lanes := self._worker.message.lanes) > FEW_LANES:
+            # Start with an item per lane, and then double. One full chunk could take all of a small job.
+            most = min(most, max(lanes, held))
         return min(room, most)
 
     def _max_bytes(self, workers: int) -> int:

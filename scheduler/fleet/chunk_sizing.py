@@ -9,7 +9,7 @@ from functools import cache
 from typing import Final
 
 from zoofleet import _catalog
-from zoofleet._wire.limits import SEGMENT_FRAMES
+from zoofleet._wire.limits import SEGMENT_FRAMES, min_inflight
 
 _SECONDS_PER_GFLOP: Final = 0.01
 """The assumed speed of a worker that has no measurements yet: a CPU with a few cores."""
@@ -24,7 +24,7 @@ _LEAST_CHUNK: Final = 16
 """Lower bound on the chunk size in items. It applies while costs are unknown, and to workers with small windows."""
 
 _UNMEASURED_ITEMS: Final = 64
-"""Maximum items of unknown cost per worker. With more, one worker could withhold a slow job from the others."""
+"""Maximum items of unknown cost per worker, unless its lanes need more. It could withhold a slow job from others."""
 
 _CHUNKS: Final = 4
 """Chunks per window. Having several lets a worker start the next chunk while it returns the previous one."""
@@ -47,14 +47,22 @@ class Pace:
         chunk_seconds: the device time that a chunk should take.
         chunk_items: the maximum items per chunk.
         free_bytes: the worker's free memory for further models.
+        lanes: `Worker.lanes`.
     """
 
     def __init__(
-        self, item_seconds: Mapping[str, float], chunk_seconds: float, chunk_items: int, free_bytes: int = 1 << 62
+        self,
+        item_seconds: Mapping[str, float],
+        chunk_seconds: float,
+        chunk_items: int,
+        free_bytes: int = 1 << 62,
+        lanes: int = 1,
     ) -> None:
         self._item_seconds = item_seconds
         self._chunk_seconds = chunk_seconds
         self._chunk_items = chunk_items
+        self._min_items = min_inflight(lanes)
+        self._unmeasured_items = max(_UNMEASURED_ITEMS, self._min_items)
         self._costs: str | None = None
         self.crowded = "".join(f",{name}" for name, size in _weight_bytes().items() if size > free_bytes)
         """The builders whose weights exceed the worker's free memory, as `,name,name` for `claim.lua`."""
@@ -74,7 +82,7 @@ class Pace:
         """
         cheapest = min(self._item_seconds.values(), default=0.0)
         if not cheapest:
-            return min(window, _UNMEASURED_ITEMS)
+            return min(window, self._unmeasured_items)
         return max(window, min(round(_CHUNKS * self._chunk_seconds / cheapest), _CHUNKS * self._chunk_items))
 
     def chunk(self, window: int) -> int:
@@ -111,14 +119,13 @@ class Pace:
         """Return whether a worker that runs `window` items at once has enough work with `waiting` items per model.
 
         The limit is mainly in device time, so a slow worker holds few items, and delays neither the end of a job nor
-        another tenant's items for long. That limit always allows three items: one running, one being decoded, and one
-        in transit.
+        another tenant's items for long. That limit always allows enough items for all lanes.
         """
         seconds = sum(self._item_seconds.get(model, 0.0) * count for model, count in waiting.items())
         unknown = sum(count for model, count in waiting.items() if model not in self._item_seconds)
-        if unknown >= min(window, _UNMEASURED_ITEMS):
+        if unknown >= min(window, self._unmeasured_items):
             return True
-        return seconds > self._chunk_seconds and sum(waiting.values()) >= 3
+        return seconds > self._chunk_seconds and sum(waiting.values()) >= self._min_items
 
 
 def expected_item_seconds(

@@ -266,6 +266,10 @@ class Router:
             return None
         return best
 
+    def lanes(self, models: Collection[ModelName], *, level: int, pool: str) -> int:
+        """Return the total `Worker.lanes` of the workers to which a stream may spread."""
+        return sum(worker.message.lanes for worker in self._fleet.able(*models, level=level, pool=pool))
+
     def _able(
         self, models: Collection[ModelName], level: int, pool: str, left_out: Collection[str] = ()
     ) -> Sequence[WorkerRecord]:

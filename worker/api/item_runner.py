@@ -19,7 +19,7 @@ from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.kinds import TaskKind
-from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, item_too_large
+from zoofleet._wire.limits import FEW_LANES, MAX_ITEM_ID_BYTES, item_too_large
 from zoofleet._wire.splice import string_field
 from zoofleet._wire.tracing import is_traced, trace_of
 from zoofleet.errors import (
@@ -352,10 +352,14 @@ class ItemRunner:
             self._item_bytes += (sum(map(len, item.media)) - self._item_bytes) / _AVERAGED_ITEMS
             pending.fetched = None  # the pipeline frees the bytes once they are decoded
             pending.guesses = item.guesses
-        if ready and not self._pipeline.post(ready):
-            for pending, item in ready:
-                pending.fetched = item
-                self._start_task(pending)
+        # Until each lane has an item and the next one, decode singly: a whole run would keep many lanes waiting.
+        lanes = self._pipeline.batcher.lane_count
+        singles = max(2 * lanes - self._pipeline.inflight_count, 0) if lanes > FEW_LANES else 0
+        for part in (*([each] for each in ready[:singles]), ready[singles:]):
+            if part and not self._pipeline.post(part):
+                for pending, item in part:
+                    pending.fetched = item
+                    self._start_task(pending)
         if failed := [pending for pending, encoded in run if encoded is None and not pending.cancelled]:
             for pending in failed:
                 self._release_slot(pending)

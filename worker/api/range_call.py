@@ -25,6 +25,7 @@ from zoofleet._storage.calls import in_thread
 from zoofleet._values.result_batch import ResultBatch
 from zoofleet._values.truncation import Limit, truncation_key
 from zoofleet._wire import kinds
+from zoofleet._wire.limits import min_inflight
 from zoofleet._wire.sources import task_digest
 from zoofleet._wire.splice import map_field
 from zoofleet._wire.status import from_status
@@ -49,7 +50,6 @@ _FETCH_SECONDS: Final = 5.0
 _INFLIGHT_SECONDS: Final = 1.0
 """Target for the items in flight, in seconds of device time."""
 
-_MIN_INFLIGHT: Final = 3
 _UNMEASURED_INFLIGHT: Final = 16
 _EARLY_SECONDS: Final = 1.0
 """Duration of the first step if the request has `starts_early`."""
@@ -248,9 +248,10 @@ class RangeCall:
                 return
 
     def _wanted(self) -> int:
-        """Return the number of items that amounts to `_INFLIGHT_SECONDS` of device time."""
+        """Return the number of items that amounts to `_INFLIGHT_SECONDS` of device time, and fills all lanes."""
         costs = [self._pipeline.batcher.costs.of(task.model) for task in self._request.job.tasks]
-        return max(round(_INFLIGHT_SECONDS / sum(costs)), _MIN_INFLIGHT) if all(costs) else _UNMEASURED_INFLIGHT
+        timed = round(_INFLIGHT_SECONDS / sum(costs)) if all(costs) else _UNMEASURED_INFLIGHT
+        return max(timed, min_inflight(self._pipeline.batcher.lane_count))
 
     def _limit(self) -> int:
         stream_items = min(runner.stream_items for runner in self._runners)

@@ -14,7 +14,7 @@ import grpc.aio
 
 from zoofleet._serving.auth.access import current_caller
 from zoofleet._serving.auth.roles import Role
-from zoofleet._serving.handlers import aborting, check_first
+from zoofleet._serving.handlers import aborting, announce_window, check_first
 from zoofleet._wire import kinds
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.traffic import EACH_ITEM, is_bulk, name_of, tenant_of
@@ -155,6 +155,7 @@ class VisionService:
                     raise InvalidArgumentError(f"{task.model} is served by {task.kind.method}, not by {kind.method}")
                 # A model that cannot be loaded fails the whole stream.
                 await unless_draining(self._draining, task.load(self._residency))
+                await announce_window(context, self._pipeline.batcher.lane_count)
                 files_of = functools.partial(self._files_of, _tenant(context))
                 new_runner = functools.partial(self._new_runner, files_of, task)
                 stream = ItemStream(self._config, new_runner, task, context, takes_batches=first.accepts_batches)

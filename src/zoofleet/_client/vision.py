@@ -354,9 +354,9 @@ class VisionCalls(WeightsCalls):
     ) -> AsyncGenerator[Result]:
         """Run a task over many items, and yield the results as they become ready.
 
-        Items are read while results come back, and at most 64 items are in flight at once. An item that fails has its
-        error in its result and does not end the stream. When the connection breaks, the items without a result are sent
-        again.
+        Items are read while results come back. At most 64 items are in flight at once, or up to 512 if the workers have
+        many CPU threads. An item that fails has its error in its result and does not end the stream. When the
+        connection breaks, the items without a result are sent again.
 
         Args:
             task: a `Classify`, `Segment`, `Detect`, `ClassifyClip`, `EstimateFlow` or `Infer`.

@@ -17,7 +17,7 @@ from zoofleet._values.tasks import Task
 from zoofleet._wire.calls import WRITE_AFTER_END_ERRORS, Ending, typed_errors
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.levels import check_confirmed, level_of
-from zoofleet._wire.limits import MAX_RESULT_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
+from zoofleet._wire.limits import MAX_RESULT_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES, WINDOW_KEY
 from zoofleet._wire.parts import Joiner, cut, pack
 from zoofleet._wire.tracing import TraceMetadata, client_span
 from zoofleet.errors import InvalidArgumentError, UnavailableError, ZoofleetError
@@ -27,8 +27,8 @@ from zoofleet.v1 import vision_pb2
 class VisionStream:
     """Runs a task on items over a gRPC stream. If the connection breaks, it resends the items that have no result yet.
 
-    No further item is sent while 64 items, or 64 MiB or more, are in flight. Results wait in a short queue, so a slow
-    caller applies backpressure to the server.
+    No further item is sent while 64 items, or 64 MiB or more, are in flight. A server with many lanes raises both
+    limits. Results wait in a short queue, so a slow caller applies backpressure to the server.
 
     Args:
         open_call: opens a call of the task's method.
@@ -56,6 +56,7 @@ class VisionStream:
         self._exhausted = False
         self._outstanding: dict[str, vision_pb2.Item] = {}
         self._outstanding_bytes = 0
+        self._window = STREAM_WINDOW
         self._room = asyncio.Event()
         self._results: asyncio.Queue[Result | None] = asyncio.Queue(maxsize=16)
         self._takes_batches = False
@@ -146,7 +147,7 @@ class VisionStream:
             while self._is_full:
                 self._room.clear()
                 await self._room.wait()
-            self._exhausted = not await self._items.wait(STREAM_WINDOW - len(self._outstanding))
+            self._exhausted = not await self._items.wait(self._window - len(self._outstanding))
             items = []
             while self._items.ready and not self._is_full:
                 item_id, item = self._items.ready[0]
@@ -166,14 +167,21 @@ class VisionStream:
     @property
     def _is_full(self) -> bool:
         """Whether the limit on items or bytes in flight is reached, so that sending must wait for a result."""
+        # An id may be used again beyond the default window, whatever the size of the cluster.
+        is_repeated = bool(self._items.ready) and self._items.ready[0][0] in self._outstanding
+        window = STREAM_WINDOW if is_repeated else self._window
         return bool(self._outstanding) and (
-            len(self._outstanding) >= STREAM_WINDOW or self._outstanding_bytes >= STREAM_WINDOW_BYTES
+            len(self._outstanding) >= window or self._outstanding_bytes >= STREAM_WINDOW_BYTES * window // STREAM_WINDOW
         )
 
     async def _read(self, call: grpc.aio.StreamStreamCall[Any, Any]) -> None:
         joiner = Joiner(vision_pb2.Result, MAX_RESULT_BYTES)
+        is_first = True
         with typed_errors(Ending(call)):
             async for response in call:
+                if is_first:  # not earlier, because a scheduler keeps all items for a retry until its first response
+                    is_first = False
+                    self._window = int(dict(await call.initial_metadata()).get(WINDOW_KEY, STREAM_WINDOW))
                 self._takes_batches |= response.HasField("batch")
                 for result in joined_results(joiner, response):
                     await self._answer(result)

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError, Message
 from zoofleet._serving.faults import fault
 from zoofleet._wire.channels import KEEPALIVE
 from zoofleet._wire.fields import check_fields
+from zoofleet._wire.limits import STREAM_WINDOW, WINDOW_KEY, stream_window
 from zoofleet._wire.splice import passing_bytes
 from zoofleet._wire.status import grpc_code, trailing_metadata
 from zoofleet.errors import InvalidArgumentError, UnimplementedError, ZoofleetError
@@ -85,6 +86,12 @@ async def aborting(context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator
             await context.abort(grpc_code(internal), str(internal), trailing_metadata(internal))
     except grpc.aio.InternalError as error:  # a write to a disconnected caller, before gRPC cancels the handler
         raise asyncio.CancelledError from error
+
+
+async def announce_window(context: grpc.aio.ServicerContext[Any, Any], lanes: int) -> None:
+    """Tell the client of a stream how many items to keep in flight, if its default is too few for `lanes` lanes."""
+    if (window := stream_window(lanes)) > STREAM_WINDOW:
+        await context.send_initial_metadata(((WINDOW_KEY, str(window)),))
 
 
 def check_first(message: Message, field: str) -> None:

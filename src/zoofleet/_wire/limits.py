@@ -40,10 +40,16 @@ MAX_RESULT_BYTES: Final = 512 * 1024 * 1024
 """Maximum bytes of a result that a client joins from parts. That fits a float16 flow of 134 megapixels."""
 
 STREAM_WINDOW: Final = 64
-"""Maximum items in flight (sent but not answered yet) on one stream to a worker."""
+"""Maximum items in flight (sent but not answered yet) on one stream, unless `stream_window` allows more."""
+
+FEW_LANES: Final = 2
+"""A worker with more lanes than this starts a job in small pieces, so that a short job reaches all lanes."""
+
+WINDOW_KEY: Final = "zoofleet-window"
+"""The initial metadata key with which a `Vision` server announces a window above `STREAM_WINDOW`, in items."""
 
 STREAM_WINDOW_BYTES: Final = 64 * 1024 * 1024
-"""Maximum bytes of items in flight on one stream. A single item may exceed it."""
+"""Maximum bytes of items in flight per `STREAM_WINDOW` items of a window. A single item may exceed it."""
 
 MAX_INFERENCE_BYTES: Final = 64 * 1024 * 1024
 """Maximum bytes of an Open Inference Protocol request, which has a whole batch in one message."""
@@ -60,6 +66,16 @@ SEGMENT_RESULT_BYTES: Final = 128 * 1024 * 1024
 
 SEGMENT_ID_BYTES: Final = 32
 """Bytes of a segment's item id that are reserved for its frame range, which follows the video's name."""
+
+
+def stream_window(lanes: int) -> int:
+    """Return the maximum items in flight on a stream that feeds `lanes` lanes: 8 for each, from 64 to 512."""
+    return min(max(8 * lanes, STREAM_WINDOW), 8 * STREAM_WINDOW)
+
+
+def min_inflight(lanes: int) -> int:
+    """Return the items that keep a worker's lanes busy with a slow model: running, being decoded, and in transit."""
+    return 3 * max(lanes - 1, 1)
 
 
 def item_too_large(size: int, limit: int) -> ItemTooLargeError:

@@ -70,6 +70,7 @@ class Worker(message.Message):
     UNUSED_GPUS_FIELD_NUMBER: builtins.int
     DECODE_THREADS_FIELD_NUMBER: builtins.int
     VIDEO_DECODERS_FIELD_NUMBER: builtins.int
+    LANES_FIELD_NUMBER: builtins.int
     name: builtins.str
     """`workers/{worker}`, chosen by the worker; unique to the process."""
     address: builtins.str
@@ -102,6 +103,8 @@ class Worker(message.Message):
     """The number of threads that decode images. Unset by earlier versions."""
     video_decoders: builtins.int
     """The number of video segments that the worker decodes concurrently. Unset by earlier versions."""
+    lanes: builtins.int
+    """The number of batches that the worker computes concurrently under load. Unset by earlier versions."""
     @builtins.property
     def builders(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """The model architectures (builders) that the worker can load, such as `resnet50`."""
@@ -144,10 +147,11 @@ class Worker(message.Message):
         unused_gpus: abc.Iterable[builtins.str] | None = ...,
         decode_threads: builtins.int = ...,
         video_decoders: builtins.int = ...,
+        lanes: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["heartbeat_time", b"heartbeat_time", "register_time", b"register_time", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "decode_threads", b"decode_threads", "device", b"device", "feature_level", b"feature_level", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "pool", b"pool", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "unused_gpus", b"unused_gpus", "version", b"version", "video_decoders", b"video_decoders"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "decode_threads", b"decode_threads", "device", b"device", "feature_level", b"feature_level", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "lanes", b"lanes", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "pool", b"pool", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "unused_gpus", b"unused_gpus", "version", b"version", "video_decoders", b"video_decoders"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

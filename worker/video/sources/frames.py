@@ -44,6 +44,10 @@ STARTED_FRAMES: Final = 16
 MAX_PIXELS: Final = 2**26
 """Maximum total pixels of a video's frames in flight: 201 MB in RGB, or 32 frames of 1080p. Two are always allowed."""
 
+_LANE_FRAMES: Final = 4
+_LANE_PIXELS: Final = 2**24
+"""A video may exceed both limits above, up to this many frames and pixels for each lane of its share."""
+
 _MAX_RUN_FRAMES: Final = 64
 
 _HARDWARE_RETRY_SECONDS: Final = 600.0
@@ -74,6 +78,9 @@ class _Hardware:
 
 
 _hardware: Final = _Hardware()
+
+_open_videos: Final[WeakSet[DecodedFrames]] = WeakSet()
+"""The videos, segments and cameras that share the lanes."""
 
 
 def hardware_decoding_failed() -> bool:
@@ -134,7 +141,7 @@ class DecodedFrames(DecoderThread[list[TakenFrame]]):
         bulk: whether the process runs at low CPU priority.
         framing: how frames are sent; None for copies. `close` clears frames that may be in shared memory.
         rules: the scaling of each view of a frame.
-        frame_limit: maximum frames in flight. The limit is lower for large frames.
+        frame_limit: maximum frames in flight. The limit is lower for large frames, and higher if lanes would idle.
 
     Attributes:
         frame_rate: the container's average frames per second; 0 if unknown. This and the next two attributes are set by
@@ -163,6 +170,7 @@ class DecodedFrames(DecoderThread[list[TakenFrame]]):
         self.warnings: list[CodedWarning] = []
         self.missing_count = self.first_missing = 0
         self._frame_limit = frame_limit
+        self._lanes = config.resolved_fed_lanes()
         self._stacks: WeakSet[FrameStack] = WeakSet()
         self._gated: dict[int, Mapping[int, StackRow]] = {}
         """By task index, the last views sent for each task with motion gating."""
@@ -171,6 +179,7 @@ class DecodedFrames(DecoderThread[list[TakenFrame]]):
             work, config.resolved_frame_pixels(), data, bulk=bulk, framing=self._framing, rules=rules
         )
         super().__init__(process, ahead=0)
+        _open_videos.add(self)
 
     def _with_runs(self, framing: Framing, *, bulk: bool) -> Framing:
         """Set the run length to half of the frames in flight, so that decoding overlaps with inference."""
@@ -179,8 +188,10 @@ class DecodedFrames(DecoderThread[list[TakenFrame]]):
 
     def max_unfinished(self, size: tuple[int, int]) -> int:
         """Return the maximum frames of size (H, W) that may still be in flight when the next run is requested."""
-        limit = min(max(MAX_PIXELS // (size[0] * size[1]), 2), self._frame_limit)
-        return limit - self._framing.run_length(size)
+        pixels, lanes = size[0] * size[1], self._lanes // max(len(_open_videos), 1)
+        limit = min(max(MAX_PIXELS // pixels, 2), self._frame_limit)
+        for_lanes = min(lanes * _LANE_PIXELS // pixels, lanes * _LANE_FRAMES)
+        return max(limit, for_lanes) - self._framing.run_length(size)
 
     async def next(self) -> list[TakenFrame] | None:
         """Return the next run, or None at the end. Raises the same errors as `DecoderThread.next`."""
@@ -192,6 +203,7 @@ class DecodedFrames(DecoderThread[list[TakenFrame]]):
 
     async def close(self) -> None:
         """Stop decoding, and wait until the process and the thread have ended."""
+        _open_videos.discard(self)
         await super().close()
         # After an error, its traceback would keep the shared memory until the next garbage collection.
         for stack in self._stacks:

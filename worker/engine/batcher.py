@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import threading
 import time
 from collections import deque
@@ -11,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import torch
 
@@ -22,14 +23,15 @@ from zoofleet.errors import (
 from zoofleet.worker.engine.batch_sizes import BatchSizes
 from zoofleet.worker.engine.costs import ItemCosts
 from zoofleet.worker.engine.fair_queue import DeviceQueue, Entry, Taken
+from zoofleet.worker.engine.lanes import Batch, Lane, Lanes, LaunchedBatch
 from zoofleet.worker.engine.measurements import Measurements
 from zoofleet.worker.engine.recovery import Recovery, drop
 from zoofleet.worker.runtime.device import overflow
-from zoofleet.worker.runtime.device.devices import use_threads
+from zoofleet.worker.runtime.device.devices import release_threads, use_threads
 from zoofleet.worker.runtime.device.stacks import Stacked
 from zoofleet.worker.runtime.device.transfer import Transfer
 from zoofleet.worker.runtime.runners.plan import Plan
-from zoofleet.worker.runtime.runners.runner import Raw
+from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 
 __all__ = ["Batch", "Batcher"]
 
@@ -45,60 +47,8 @@ _COMING_FRAMES: Final = 4
 _OVERTAKES: Final = 2.0
 """An interactive item overtakes bulk batches that take at least this many times its own single-thread duration."""
 
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Batch:
-    """A forward pass that has begun.
-
-    Attributes:
-        model: the model that runs.
-        start_time: the time at which it began, in seconds since the epoch.
-    """
-
-    model: ModelName
-    start_time: float = field(default_factory=time.time)
-
-
-@dataclass(slots=True)
-class _LaunchedBatch:
-    """A batch that has been launched on the device.
-
-    Attributes:
-        taken: the batch's items.
-        batch: its model and start time, as reported by `Batcher.running`.
-        began: its launch time on the batcher's clock.
-        device_began: its launch time in device time; see `Batcher._advance_device_time`.
-        wait: waits for its outputs.
-    """
-
-    taken: Taken
-    batch: Batch
-    began: float
-    device_began: float
-    wait: Callable[[], Sequence[Raw]]
-
-
-@dataclass(slots=True, eq=False)
-class _Lane:
-    """The state of one thread that launches batches on the device.
-
-    Attributes:
-        in_flight: the lane's unfinished batches, oldest first.
-        running: the batch that the device is computing; None if there is none.
-        finished_at: the device time at which the lane's last batch finished.
-        threads: the CPU threads that the current batch uses; 0 while the lane is idle.
-        count: the number of items in the current batch.
-        bulk_seconds: the expected duration of the current batch if all its items are bulk, otherwise 0.
-        work: notified when there may be a batch to take.
-    """
-
-    work: threading.Condition
-    in_flight: deque[_LaunchedBatch] = field(default_factory=deque)
-    running: Batch | None = None
-    finished_at: float = 0.0
-    threads: int = 0
-    count: int = 0
-    bulk_seconds: float = 0.0
+_TUNED_LANES: Final = 2
+"""`BatchSizes` gets the device time of a CPU with this many lanes, so that batches do not grow with the cores."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,10 +82,7 @@ class Batcher:
     unless the model's forward pass synchronizes with the device. A failed batch is retried in halves, so that only the
     faulty item gets an error.
 
-    With two or three CPU threads and more than one batch waiting, two batches run on one thread each. Threads that
-    share a batch wait for each other after every operator, and for the Python code between operators. If only one batch
-    waits and no other item is being prepared, the batch gets all threads. The same lane always launches such a batch,
-    because OpenMP keeps a separate thread team for each launching thread.
+    On a CPU, several batches run at once, and `Lanes` divides the threads among them.
 
     A forward pass cannot be interrupted. So if the CPU is busy with long bulk batches, a short interactive item
     overtakes them on an extra thread, and the operating system shares the cores between them.
@@ -147,9 +94,9 @@ class Batcher:
         lost: called in a device thread after an unrecoverable device error. Must end the process.
         clock: returns a monotonic time in seconds.
         has_taken: called in a device's thread whenever `has_capacity` may have become true.
-        expects_more: returns the number of items still being prepared. While there are any, a batch leaves a thread
-            free for them if the device has two lanes.
-        measured: returns the context manager that wraps a forward pass, given its model, plan, key and batch size.
+        expects_more: returns the number of items still being prepared. A batch leaves threads free for them.
+        measured: returns the context manager that wraps a forward pass, given its runner, plan, first item and size.
+        capacity: returns the bytes that the forward passes on a CPU may take together.
         evict_idle: evicts an idle model other than the given one, and returns whether there was one.
     """
 
@@ -163,7 +110,8 @@ class Batcher:
         *,
         has_taken: Callable[[], object] = lambda: None,
         expects_more: Callable[[], int] = lambda: 0,
-        measured: Callable[[ModelName, Plan, tuple[int, ...], int], AbstractContextManager[None]] = _unmeasured,
+        measured: Callable[[Runner[Any], Plan, Prepared, int], AbstractContextManager[None]] = _unmeasured,
+        capacity: Callable[[], int] = lambda: sys.maxsize,
         evict_idle: Callable[[ModelName], bool] = lambda _: False,
     ) -> None:
         self._has_taken = has_taken
@@ -182,23 +130,21 @@ class Batcher:
         self._recovery = Recovery(transfer, lost, self._shrink, evict_idle)
         self._calls: deque[_Call] = deque()
         self._clock = clock
-        self._device_time = 0.0
-        self._seen = clock()  # the clock at the last update of `_device_time`
         self._bytes = 0
+        self._lock = threading.Lock()
+        self._lanes = Lanes(transfer.lanes(threads), threads, self._lock, clock, capacity)
         self._sizes = BatchSizes()
         self._queue = DeviceQueue(
             self._sizes.most,
+            fitting=self._lanes.fitting,
             few_sizes=transfer.wants_few_sizes,
             is_steady=transfer.wants_steady_shapes,
             call_divisor=4 if transfer.is_time_shared else 2,  # small batches cost a GPU more throughput
         )
         self._feeders = ThreadPoolExecutor(transfer.depth, "feeder", use_threads, (max(threads // transfer.depth, 1),))
         self._closed = False
-        self._lock = threading.Lock()
         self._room = threading.Condition(self._lock)
-        self._lanes = [_Lane(threading.Condition(self._lock)) for _ in range(transfer.lanes(threads))]
-        self._overtaking = _Lane(threading.Condition(self._lock)) if transfer.is_time_shared else None
-        self._all = [*self._lanes, self._overtaking] if self._overtaking else self._lanes
+        self._all = self._lanes.regular + ([self._lanes.overtaking] if transfer.is_time_shared else [])
         self._device_threads = [
             threading.Thread(target=self._run, args=(x,), name="device", daemon=True) for x in self._all
         ]
@@ -208,7 +154,7 @@ class Batcher:
     @property
     def lane_count(self) -> int:
         """The number of batches that may compute at once, not counting an overtaking interactive item."""
-        return len(self._lanes)
+        return len(self._lanes.regular)
 
     @property
     def running(self) -> Batch | None:
@@ -267,7 +213,7 @@ class Batcher:
             if self._closed:
                 raise UnavailableError("the worker is shutting down")
             self._calls.append(call)
-            self._lanes[0].work.notify()
+            self._all[0].work.notify()
         return call.future
 
     def close(self) -> None:
@@ -297,23 +243,25 @@ class Batcher:
                 self._calls.popleft().future.set_exception(UnavailableError("the worker is shutting down"))
         self._has_taken()
 
-    def _run(self, lane: _Lane) -> None:
+    def _run(self, lane: Lane) -> None:
         self._transfer.attach()
         threads = 0
         while True:
             with self._lock:
                 if not lane.in_flight:
-                    self._advance_device_time()
-                    lane.threads, lane.count, lane.bulk_seconds = 0, 0, 0.0
+                    self._lanes.vacate(lane)
+                    if self._queue and lane is not self._lanes.next:
+                        self._wake()
                     self._wait_for_batch(lane)
                 if self._closed:
-                    left = self._queue.clear() if lane is self._lanes[0] else []
+                    left = self._queue.clear() if lane.number == 0 else []
                     break
                 taken = self._take(lane) if self._queue else None
                 call = self._calls.popleft() if self._has_call(lane) else None
             if taken is not None:
-                if threads != lane.threads:
-                    threads = lane.threads
+                if threads != lane.width:
+                    release_threads()
+                    threads = lane.width
                     use_threads(threads)
                 self._has_taken()
                 drop(taken.dropped)
@@ -323,12 +271,14 @@ class Batcher:
                 self._complete_all(lane)
             if call is not None:
                 self._call(lane, call)
+            if threads > 1 and lane.number > 0:  # single calls run in the first lane, which keeps its threads
+                release_threads()
             del taken, call  # do not keep the inputs and the model alive until the next batch
         self._complete_all(lane)
         for entry in left:
             entry.done(UnavailableError("the worker is shutting down"))
 
-    def _overlap(self, lane: _Lane, taken: Taken) -> None:
+    def _overlap(self, lane: Lane, taken: Taken) -> None:
         """Launch a batch. Leave it in flight only if the next launch cannot delay it or inflate its measured time."""
         if lane.in_flight and lane.in_flight[-1].taken.group[:2] != taken.group[:2]:
             self._complete_all(lane)
@@ -338,10 +288,10 @@ class Batcher:
         elif len(lane.in_flight) >= self._transfer.depth:
             self._complete_oldest(lane)
 
-    def _has_call(self, lane: _Lane) -> bool:
-        return bool(self._calls) and lane is self._lanes[0]
+    def _has_call(self, lane: Lane) -> bool:
+        return bool(self._calls) and lane.number == 0
 
-    def _call(self, lane: _Lane, call: _Call) -> None:
+    def _call(self, lane: Lane, call: _Call) -> None:
         self._complete_all(lane)
         lane.running = Batch(call.model)  # for the hang timeout
         try:
@@ -352,7 +302,7 @@ class Batcher:
             call.future.set_result(None)
         lane.running = None
 
-    def _wait_for_batch(self, lane: _Lane) -> None:
+    def _wait_for_batch(self, lane: Lane) -> None:
         """Wait, under the lock, until the lane should take a batch or the batcher is closed."""
 
         def has_work() -> bool:
@@ -365,92 +315,85 @@ class Batcher:
                 return
 
     def _is_filling(self) -> bool:
-        return self._queue.is_partial_bulk and self._expects_more() > 0 and self.has_capacity(0, bulk=True)
+        is_partial = self._expects_more() > 0 and self._queue.is_partial_bulk(self._share())
+        return is_partial and self.has_capacity(0, bulk=True)
 
-    def _may_begin(self, lane: _Lane) -> bool:
-        """Return whether an idle lane may take a batch.
+    def _waiting_count(self) -> int:
+        """Return the items that are queued or being prepared."""
+        return len(self._queue) + self._expects_more() + _COMING_FRAMES * self._video_count
 
-        The first lane always may. Other lanes may while the first runs a batch on only some of the threads, and the
-        overtaking lane may if an interactive item qualifies.
+    def _share(self) -> int:
+        """Return a lane's share of the remaining items, so that the lanes finish together.
+
+        This is guided self-scheduling (Polychronopoulos and Kuck 1987). Running items count as half done. Items that
+        are being prepared count too, or batches would never fill while decoding is the bottleneck, and so never grow.
         """
-        if lane is self._overtaking:
-            return self._overtaker() is not None
-        first = self._lanes[0]
-        return lane is first or 0 < first.threads < self._threads
+        return max((self._waiting_count() + self._lanes.item_count // 2) // self.lane_count, 1)
+
+    def _may_begin(self, lane: Lane) -> bool:
+        """Return whether an idle lane may take a batch."""
+        return self._overtaker() is not None if lane is self._lanes.overtaking else lane is self._lanes.next
 
     def _overtaker(self) -> str | None:
         """Return the model of an interactive item that should overtake the running batches, or None."""
-        wait = min(lane.bulk_seconds for lane in self._lanes if lane.threads or self._may_begin(lane))
-        if not wait:
+        if self._lanes.next is not None or not self._queue.has_interactive:
             return None
+        wait = min((lane.bulk_seconds for lane in self._lanes.regular if lane.width), default=0.0)
         most = wait / _OVERTAKES / self._threads  # in seconds of the whole device
         return self._queue.first_interactive(lambda model: 0 < self.costs.of(model) <= most)
 
     def _wake(self) -> None:
-        """Wake one idle lane that may take a batch, if there is one."""
-        for lane in self._all:
-            if not lane.threads and self._may_begin(lane):
-                lane.work.notify()
-                return
+        """Wake the idle lane that may take a batch, if there is one."""
+        if (lane := self._lanes.next) is not None:
+            lane.work.notify()
+        elif self._overtaker() is not None:
+            self._lanes.overtaking.work.notify()
 
-    def _take(self, lane: _Lane) -> Taken:
-        overtaker = self._overtaker() if lane is self._overtaking else None
-        running = sum(other.count for other in self._lanes if other is not lane)
-        if overtaker:
-            taken = self._queue.take_interactive(overtaker)
-        else:
-            coming = self._expects_more() + _COMING_FRAMES * self._video_count
-            taken = self._queue.take(len(self._lanes), running, coming)
-        lane.count = len(taken.batch)
+    def _take(self, lane: Lane) -> Taken:
+        overtaker = self._overtaker() if lane is self._lanes.overtaking else None
+        taken = self._queue.take_interactive(overtaker) if overtaker else self._queue.take(self._share())
         self._bytes -= self._held_bytes((*taken.batch, *taken.dropped))
         self._room.notify_all()
-        self._advance_device_time()
-        if overtaker:
-            lane.threads = 1
-        elif (
-            self._queue
-            or self._video_count
-            or self._expects_more()
-            or any(other.threads for other in self._all if other is not lane)
-        ):
-            lane.threads = self._threads // len(self._lanes)
-        else:
-            lane.threads = self._threads
+        expected = self.costs.of(taken.group[0]) * len(taken.batch)
+        if self.lane_count > 1:  # otherwise a slow model would get every lane that frees up before its first charge
+            self._queue.charge(taken, expected)
+        if not lane.in_flight:
+            self._lanes.occupy(lane, taken.batch, self._waiting_count())
         if all(entry.bulk for entry in taken.batch):
-            lane.bulk_seconds = self.costs.of(taken.group[0]) * len(taken.batch) * self._threads / lane.threads
+            lane.bulk_seconds = expected * self._threads / lane.width
         if self._queue:
             self._wake()
         return taken
 
-    def _launch(self, lane: _Lane, taken: Taken) -> None:
+    def _launch(self, lane: Lane, taken: Taken) -> None:
         """Launch a batch on the device. If the launch fails, retry its items or answer them with the error."""
         batch = Batch(taken.batch[0].runner.name)
         with self._lock:
-            began, device_began = self._clock(), self._advance_device_time()
+            began, device_began = self._clock(), self._lanes.device_time()
         lane.running = lane.running or batch
         try:
             wait = self._forward(taken.batch)
         except Exception as error:  # noqa: BLE001 - a model may raise anything, and the thread must survive
             reason = self._recovery.reason(taken, error)
         else:
-            lane.in_flight.append(_LaunchedBatch(taken, batch, began, device_began, wait))
+            lane.in_flight.append(LaunchedBatch(taken, batch, began, device_began, wait))
             return
         with self._lock:
             if not self._closed:  # charge failures too, or a model that fails slowly would always be next
-                self._queue.charge(taken, self._advance_device_time() - device_began)
+                self._queue.charge(taken, lane.width * (self._lanes.device_time() - device_began))
         self._update_running(lane)
         self._recovery.recover(taken, reason, functools.partial(self._rerun, lane))
 
     def _forward(self, batch: list[Entry]) -> Callable[[], Sequence[Raw]]:
         """Start a forward pass, and return a function that waits for its outputs."""
-        shape = (batch[0].runner.name, batch[0].plan, batch[0].prepared.key, len(batch))
+        shape = (batch[0].runner, batch[0].plan, batch[0].prepared, len(batch))
         forward = functools.partial(_outputs, batch)
         if batch[0].runner.has_process and self._transfer.depth > 1:  # one batch is copied while the other computes
             return self._feeders.submit(torch.inference_mode()(forward)).result
         with torch.inference_mode(), self._measured(*shape):
             return overflow.checked(forward, self._transfer)
 
-    def _complete_oldest(self, lane: _Lane) -> None:
+    def _complete_oldest(self, lane: Lane) -> None:
         """Wait for the lane's oldest batch, and deliver its outputs."""
         launched = lane.in_flight.popleft()
         taken = launched.taken
@@ -468,42 +411,33 @@ class Batcher:
         self._update_running(lane)
         self._recovery.recover(taken, reason, functools.partial(self._rerun, lane))
 
-    def _complete_all(self, lane: _Lane) -> None:
+    def _complete_all(self, lane: Lane) -> None:
         while lane.in_flight:
             self._complete_oldest(lane)
 
-    def _record_batch(self, lane: _Lane, launched: _LaunchedBatch) -> None:
+    def _record_batch(self, lane: Lane, launched: LaunchedBatch) -> None:
         """Record a finished batch's device time, counted from its launch or the previous batch's end, if later."""
         now, taken = self._clock(), launched.taken
         with self._lock:
-            finished_at = self._advance_device_time()
-            seconds = finished_at - max(launched.device_began, lane.finished_at)
+            finished_at = self._lanes.device_time()
+            seconds = lane.width * (finished_at - max(launched.device_began, lane.finished_at))
             lane.finished_at = finished_at
             self.costs.ran(taken.group[0], len(taken.batch), seconds)
             self.measurements.ran(taken.batch, launched.began, now, seconds)
-            self._sizes.ran(taken.group, len(taken.batch), taken.batch[0].prepared.max_batch, seconds)
+            tuned_seconds = seconds * max(self.lane_count / _TUNED_LANES, 1)
+            self._sizes.ran(taken.group, len(taken.batch), self._lanes.fitting(taken.batch[0]), tuned_seconds)
             if not self._closed:  # closing has cleared the queue
                 self._queue.charge(taken, seconds)
 
-    def _advance_device_time(self) -> float:
-        """Advance and return the device time in seconds. While N batches run at once, it passes at 1/N of real time.
-
-        Must be called under the lock, and before the number of running batches changes.
-        """
-        now = self._clock()
-        self._device_time += (now - self._seen) / max(sum(lane.threads > 0 for lane in self._all), 1)
-        self._seen = now
-        return self._device_time
-
     @staticmethod
-    def _update_running(lane: _Lane) -> None:
+    def _update_running(lane: Lane) -> None:
         lane.running = lane.in_flight[0].batch if lane.in_flight else None
 
     def _shrink(self, taken: Taken) -> int:
         with self._lock:
             return self._sizes.exhausted(taken.group, len(taken.batch))
 
-    def _rerun(self, lane: _Lane, taken: Taken) -> None:
+    def _rerun(self, lane: Lane, taken: Taken) -> None:
         """Rerun part of a failed batch, and wait for it to finish."""
         self._launch(lane, taken)
         self._complete_all(lane)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Hashable
@@ -187,12 +188,14 @@ class Taken:
         batch: the items to run, interactive ones first.
         dropped: items that were also dequeued but must not run, because they are cancelled or past their deadline.
         is_retry: whether the same batch has just run out of memory.
+        charged: the device seconds that the queue has charged for it so far.
     """
 
     group: Group
     batch: list[Entry]
     dropped: list[Entry]
     is_retry: bool = False
+    charged: float = 0.0
 
 
 class DeviceQueue:
@@ -203,15 +206,23 @@ class DeviceQueue:
     equal device time, and so do the plans and keys of one model.
 
     Args:
-        most: returns the current batch size of a group. Each item's `max_batch` also applies.
+        most: returns the current batch size of a group.
+        fitting: returns the largest batch of an item's group, by its `max_batch` and the memory.
         few_sizes: whether the size of a partial batch is rounded down to a power of two.
         is_steady: whether bulk items stay with one shape for several batches.
         call_divisor: the divisor of large bulk batch sizes while interactive calls arrive, which shortens their wait.
     """
 
     def __init__(
-        self, most: Callable[[Group], int], *, few_sizes: bool = False, is_steady: bool = False, call_divisor: int = 1
+        self,
+        most: Callable[[Group], int],
+        *,
+        fitting: Callable[[Entry], int] = lambda entry: entry.prepared.max_batch,
+        few_sizes: bool = False,
+        is_steady: bool = False,
+        call_divisor: int = 1,
     ) -> None:
+        self._fitting = fitting
         self._call_divisor = call_divisor
         self._reduced_batches = 0
         self._is_steady = is_steady
@@ -225,23 +236,29 @@ class DeviceQueue:
         self._is_refilling = True
         """Whether no batch has been taken since the queue was last empty."""
 
-    def __bool__(self) -> bool:
-        return bool(self._traffic)
+    def __len__(self) -> int:
+        return self._count
 
     @property
-    def is_partial_bulk(self) -> bool:
-        """Whether only bulk items wait, too few to fill one batch (or to reach `_MIXED_ITEMS`, if shapes differ)."""
-        if len(self._queues) != 1:
-            return self._is_refilling and 0 < self._count < _MIXED_ITEMS and not self._models[False]
-        (((bulk, _), queue),) = self._queues.items()
-        return bulk and len(queue) < self._full(queue[0])
+    def has_interactive(self) -> bool:
+        """Whether an interactive item waits."""
+        return bool(self._models[False])
+
+    def is_partial_bulk(self, share: int = sys.maxsize) -> bool:
+        """Return whether only bulk items wait, fewer than `share` and a batch (or `_MIXED_ITEMS`, if shapes differ)."""
+        if self.has_interactive or not 0 < self._count < share:
+            return False
+        if len(self._queues) > 1:
+            return self._is_refilling and self._count < _MIXED_ITEMS
+        (queue,) = self._queues.values()
+        return len(queue) < self._full(queue[0])
 
     def _full(self, entry: Entry) -> int:
         """Return the size of a full batch for an item's group."""
         limit = entry.prepared.max_batch
         if self._reduced_batches and limit >= _LARGE_BATCH and (True, entry.group) in self._queues:
             limit //= self._call_divisor
-        return min(limit, self._most(entry.group))
+        return min(limit, self._fitting(entry), self._most(entry.group))
 
     def add(self, entry: Entry) -> None:
         """Queue an item."""
@@ -257,22 +274,14 @@ class DeviceQueue:
         if not bulk:
             self._reduced_batches = _BATCHES_AFTER_CALL
 
-    def take(self, takers: int = 1, running: int = 0, coming: int = 0) -> Taken:
-        """Take the next batch. The queue must not be empty.
-
-        Args:
-            takers: the number of batches that run in parallel. Each takes at most its share of the remaining items, so
-                that they finish together (guided self-scheduling: Polychronopoulos and Kuck 1987).
-            running: the number of items in the other running batches, which count as half done.
-            coming: the number of items being prepared. If they were not counted, batches would never fill while
-                decoding is the bottleneck, and so never grow.
-        """
+    def take(self, share: int = sys.maxsize) -> Taken:
+        """Take the next batch, of at most `share` items. The queue must not be empty."""
         bulk = self._traffic.next()
         group = self._groups[bulk, self._models[bulk].next()].next(_STEADY_BATCHES if bulk and self._is_steady else 1)
         full = self._full(self._queues[bulk, group][0])
         self._reduced_batches = max(self._reduced_batches - 1, 0)
         interactive, waiting = (len(self._queues.get((each, group), ())) for each in (False, True))
-        most = min(full, interactive + waiting, max((self._count + coming + running // 2) // takers, 1))
+        most = min(full, interactive + waiting, share)
         if self._few_sizes and most < full:
             most = 1 << (most.bit_length() - 1)
         kept = min(max(most // BULK_SHARE, int(bulk)), waiting)  # on a bulk turn, take at least one bulk item
@@ -292,7 +301,8 @@ class DeviceQueue:
         return taken
 
     def charge(self, taken: Taken, seconds: float) -> None:
-        """Charge a batch's device time to its priority class, model and group."""
+        """Charge a batch's device time to its priority class, model and group. This replaces its earlier charge."""
+        seconds, taken.charged = seconds - taken.charged, seconds
         model = taken.group[0]
         bulk_count = sum(entry.bulk for entry in taken.batch)
         for bulk, count in ((False, len(taken.batch) - bulk_count), (True, bulk_count)):
@@ -306,7 +316,7 @@ class DeviceQueue:
         """Empty the queue, and return the items that were waiting."""
         left = [entry for queue in self._queues.values() for entry in queue]
         options = {"few_sizes": self._few_sizes, "is_steady": self._is_steady, "call_divisor": self._call_divisor}
-        self.__init__(self._most, **options)  # type: ignore[misc]
+        self.__init__(self._most, fitting=self._fitting, **options)  # type: ignore[misc]
         return left
 
     def _fill(self, taken: Taken, bulk: bool, most: int) -> None:

@@ -111,6 +111,7 @@ class Pipeline:
             has_taken=lambda: self.decoders.wake(),
             expects_more=lambda: len(self._unprepared),
             measured=residency.activations.measured,
+            capacity=residency.batch_capacity,
             evict_idle=residency.evict_idle,
         )
         self.decoders: Decoders = Decoders(threads, self._start_decoder, self.batcher.has_capacity)
@@ -118,7 +119,6 @@ class Pipeline:
         self._preparation = Preparation(config, self.decoders, self._queue, self._not_prepared)
         self.full_images = {bulk: FullImages(config, self.decoders) for bulk in (False, True)}
         """Full-size images for tiles and crops, keyed by `bulk`, so that interactive items never wait behind bulk."""
-        residency.activations.at_once = self.batcher.lane_count
         slots = config.resolved_inflight_items()
         self.slots = Slots(slots, reserved=max(slots // _RESERVED_SHARE, min(slots - 1, 1)))
         """The limit on items in flight. Callers of `post` and `run` must hold one slot per item."""

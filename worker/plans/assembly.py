@@ -129,7 +129,7 @@ def assemble(module: nn.Module, rung: Rung, parts: Sequence[Part], folder: Path,
         rung: the candidate plan.
         parts: how to run each region.
         folder: the folder that contains the packages.
-        threads: CPU threads of a forward pass.
+        threads: the CPU threads of all forward passes together.
 
     Raises:
         RuntimeError: a package cannot be loaded.

@@ -16,8 +16,8 @@ from zoofleet.worker.runtime.runners.runner import Runner
 __all__ = ["Prospect", "prospect_of"]
 
 _SEARCH_SECONDS: Final = 25.0
-_SEARCH_PASSES: Final = 100
-"""Estimated cost of a search: seconds for startup and export, plus forward passes for validation and timing."""
+_SEARCH_PASSES: Final = 50
+"""Estimated cost of a search: seconds for startup and export, plus forward passes on one thread."""
 
 _LIKELY_GAIN: Final = 0.3
 _UNLIKELY_GAIN: Final = 0.05
@@ -38,7 +38,7 @@ class Prospect:
 
     def pays(self, items: int, item_seconds: float, threads: int) -> bool:
         """Return whether `items` items take longer than a search, and would save at least the search's CPU time."""
-        cost = _SEARCH_SECONDS + _SEARCH_PASSES * item_seconds
+        cost = _SEARCH_SECONDS + _SEARCH_PASSES * item_seconds * threads
         return items * item_seconds * min(self.gain * threads, 1.0) >= cost
 
 

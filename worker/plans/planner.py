@@ -276,14 +276,14 @@ class Planner:
                     (trial,) = trials
                     cache.write(key, Entry((trial,), trial.name, "", time.time()), folder)
         folder = cache.path(key)
-        form = assemble(runner.module, calibrated.RUNG, trial.parts, folder, self._threads(runner.device))
+        form = assemble(runner.module, calibrated.RUNG, trial.parts, folder, self._all_threads)
         size = memory_bytes(form, runner.module, [folder / name for name in trial.packages])
         runner.forms[calibrated.PLAN] = form
         runner.waits_for_device = True  # the engine runs on the CPU
         runner.exact_plans[()] = PlanStatus(PlanState.READY, calibrated.PLAN, (), memory_bytes=size)
 
     def _threads(self, device: torch.device) -> int:
-        """Return the CPU threads per batch: the worker's threads divided by the number of concurrent batches."""
+        """Return the CPU threads of a batch under load, which is how a search times the engines."""
         return self._all_threads // transfer_for(device).lanes(self._all_threads)
 
     def _optimizes_exact(self, runner: Runner[Any]) -> bool:
@@ -345,7 +345,7 @@ class Planner:
             if entry is None or runner is None:
                 return
             is_transient = entry.is_out_of_memory and entry.trial is None
-            status, form = self._status(entry, runner, wish, cache.path(key), key["threads"])
+            status, form = self._status(entry, runner, wish, cache.path(key))
         except Exception as error:  # noqa: BLE001 - fall back to EXACT, and keep the thread alive for other models
             is_transient = isinstance(error, ResourceExhaustedError | UnavailableError)
             known = error if isinstance(error, ZoofleetError) else fault("the search for a plan")
@@ -478,7 +478,7 @@ class Planner:
         return self._processes.run(request, is_optional=is_optional)
 
     def _status(
-        self, entry: Entry, runner: Runner[Any], wish: _Wish, folder: Path, threads: int
+        self, entry: Entry, runner: Runner[Any], wish: _Wish, folder: Path
     ) -> tuple[PlanStatus, nn.Module | None]:
         """Load a search's chosen plan, and return its status and module. The module is None if no plan is usable."""
         notes = [f"{trial.name}: {trial.message}" for trial in entry.trials if not trial.is_valid]
@@ -505,7 +505,7 @@ class Planner:
         if form is None:
             rung = next(rung for rung in ladder(runner.device, int8=True) if rung.name == trial.name)
             try:
-                form = assemble(runner.module, rung, trial.parts, folder, threads)
+                form = assemble(runner.module, rung, trial.parts, folder, self._all_threads)
             except Exception as error:  # each engine has its own exception types
                 raise InternalError(f"{trial.plan_name} cannot be loaded: {error}"[:500]) from error
             size = trial.graph_bytes + memory_bytes(form, runner.module, [folder / name for name in trial.packages])

@@ -81,8 +81,11 @@ _IN_JOBS: Final = 1.2
 """Factor on an exported engine's time when it competes with our kernels. For MobileNetV3, ONNX Runtime is about 10%
 faster than the kernels when timed alone on one image, but slower in a job, beside decoders and a second batch."""
 
+_LOSING_ROUNDS: Final = 3
+"""Minimum rounds before a plan is rejected as slow, so that one disturbed round cannot decide the median."""
+
 _HOPELESS: Final = 1.5
-"""After two rounds, timing stops if a plan takes more than this multiple of EXACT's time at every batch size."""
+"""Timing stops if a plan takes more than this multiple of EXACT's time at every batch size."""
 
 _TRIED: Final = Plan("tried", Precision.FAST)
 """The key in `Runner.forms` for the plan under test. All candidates reuse it, so earlier ones are freed."""
@@ -142,8 +145,8 @@ class _Builder:
             items = examples(runner, request.shape_class, _EXAMPLES.get(self._kind, 2))
             # Tests a second size, if the model takes several.
             upright = examples(runner, request.shape_class, 1, is_upright=True)
-        # CPU time excludes other processes' use of the core, but is valid only for a single thread.
-        self._clock = time.process_time if request.device == "cpu" and request.threads == 1 else time.perf_counter
+        # On a CPU, a search has one thread, like a lane under load. CPU time excludes other processes' turns.
+        self._clock = time.perf_counter if self._is_on_gpu else time.process_time
         start = self._clock()
         with Folds(runner.module) as self._folds:
             self._regions = regions(self._kind, runner.module, lambda: self._outputs(items[:1], EXACT))
@@ -251,9 +254,9 @@ class _Builder:
             else:
                 calls[part] = partial(form, *arguments)
         times, start = dict.fromkeys(calls, math.inf), self._clock()
-        for _ in range(_ENGINE_ROUNDS):
+        for done in range(_ENGINE_ROUNDS):
             times = {part: min(times[part], self._time(call)) for part, call in calls.items()}
-            if self._clock() - start > _ENGINE_SECONDS:
+            if done and self._clock() - start > _ENGINE_SECONDS:  # a single round may have been disturbed
                 break
         if any(part.engine == "winograd" for part in times):
             times = {part: seconds * (_IN_JOBS if part.package else 1) for part, seconds in times.items()}
@@ -293,7 +296,9 @@ class _Builder:
                 with paused(self._worker):
                     pairs.append((self._seconds(batch, EXACT), self._seconds(batch, _TRIED)))
             shares = tuple(statistics.median(tried / exact for exact, tried in pairs) for pairs in rounds)
-            if (done and min(shares) > _HOPELESS) or (self._clock() - start) * (done + 1) > _ROUNDS_SECONDS:
+            if max(shares) >= 1 and done + 1 < _LOSING_ROUNDS:
+                continue
+            if min(shares) > _HOPELESS or (self._clock() - start) * (done + 1) > _ROUNDS_SECONDS:
                 break
         exact = statistics.median(exact for exact, _ in rounds[-1]) / len(self._timed[-1]) * 1e3
         return dataclasses.replace(

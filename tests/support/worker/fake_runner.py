@@ -33,6 +33,8 @@ class FakeRunner:
 
     waits_for_device = False
     has_process = False
+    item_bytes = 0
+    lane_limit = None
 
     def __init__(self, name: str, clock: Clock, seconds: Callable[[int], float]) -> None:
         self.name = ModelName.parse(name)
@@ -42,6 +44,12 @@ class FakeRunner:
         """Raises for a batch that is to fail."""
         self._clock = clock
         self._seconds = seconds
+
+    def activation_bytes(self, prepared):
+        return self.item_bytes
+
+    def max_lanes(self):
+        return self.lane_limit
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
         numbers = [int(item.inputs[0]) for item in batch]

@@ -95,5 +95,5 @@ if __name__ == "__main__":
     FAULTS[sys.argv[1]]()
     settings = json.loads(sys.argv[2])
     asyncio.run(
-        serve(WorkerConfig(device="cpu", threads=1, **settings | {"schedulers": tuple(settings["schedulers"])}))
+        serve(WorkerConfig(device="cpu", threads=8, **settings | {"schedulers": tuple(settings["schedulers"])}))
     )

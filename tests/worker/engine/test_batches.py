@@ -445,9 +445,9 @@ def test_an_idle_device_waits_once_for_images_of_mixed_sizes(monkeypatch):
         waits = []
         for number in range(3):
             turns.add(Entry(runner.as_runner, EXACT, numbered(number, (number,)), print, bulk=True))
-            waits.append(turns.is_partial_bulk)
+            waits.append(turns.is_partial_bulk())
         assert waits == [True, True, False]
         turns.take()
-        assert not turns.is_partial_bulk
+        assert not turns.is_partial_bulk()
         turns.take()
         turns.take()

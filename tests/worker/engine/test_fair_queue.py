@@ -257,17 +257,11 @@ def test_sizes_of_many_groups_take_no_memory_for_ever() -> None:
     assert len(sizes._sizes) <= 1024
 
 
-@pytest.mark.parametrize(("waiting", "running", "count"), [(10, 0, 5), (10, 8, 7), (2, 2, 1), (1, 0, 1)])
-def test_a_batch_beside_another_takes_half_of_what_is_left_of_both(waiting: int, running: int, count: int) -> None:
+@pytest.mark.parametrize(("waiting", "share", "count"), [(10, 5, 5), (10, 9, 8), (2, 5, 2)])
+def test_a_batch_takes_at_most_its_share(waiting, share, count):
     load = Load(most=8)
     load.add(load.runner(QUICK, 1.0), count=waiting)
-    assert len(load.turns.take(2, running).batch) == count
-
-
-def test_a_batch_is_full_while_as_many_items_are_being_prepared() -> None:
-    load = Load(most=8)
-    load.add(load.runner(QUICK, 1.0), count=8)
-    assert len(load.turns.take(2, coming=8).batch) == 8
+    assert len(load.turns.take(share).batch) == count
 
 
 def test_on_a_gpu_bulk_stays_with_one_shape_for_several_batches_but_not_forever():

@@ -60,5 +60,5 @@ class Engine(ABC):
         Args:
             module: returns a new copy of the region's submodule, like `Source.module`. The engine may modify it.
             package: the folder that `build` wrote.
-            threads: CPU threads of a forward pass.
+            threads: the CPU threads of all calls together. Each call may use `torch.get_num_threads()` of them.
         """

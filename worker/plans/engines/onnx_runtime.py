@@ -16,6 +16,7 @@ from torch.utils import _pytree as pytree
 from zoofleet._onnx_runtime import import_onnxruntime
 from zoofleet.worker.plans.engines.base import Engine, Forward, Source
 from zoofleet.worker.plans.regions import Region
+from zoofleet.worker.runtime.device.widths import ByWidth
 
 __all__ = [
     "MODEL_FILE",
@@ -55,8 +56,8 @@ class OnnxEngine(Engine):
 
     def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Forward:
         """Open a session."""
-        session = open_session(package / MODEL_FILE, threads)
-        return exported_forward(package, lambda arguments: session.run(None, feed(session, arguments)))
+        opener = functools.partial(open_session, package / MODEL_FILE)
+        return exported_forward(package, opener, lambda session, given: session.run(None, feed(session, given)))
 
 
 def export(region: Region, module: nn.Module, package: Path) -> None:
@@ -112,12 +113,23 @@ def feed(session: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     return dict(zip((value.name for value in session.get_inputs()), arrays, strict=True))
 
 
-def exported_forward(package: Path, run: Callable[[tuple[Any, ...]], Sequence[Any]]) -> Forward:
-    """Wrap `run`, which maps a region's arguments to a flat list of arrays, to return the region's own outputs."""
+def exported_forward(
+    package: Path, opener: Callable[[int], Any], run: Callable[[Any, tuple[Any, ...]], Sequence[Any]]
+) -> Forward:
+    """Return a callable that runs a package on the calling thread's number of threads.
+
+    Args:
+        package: the folder that `export` wrote.
+        opener: opens a session that computes each call on the given number of threads.
+        run: maps a session and the region's arguments to a flat list of arrays.
+    """
+    sessions = ByWidth(opener, sum(file.stat().st_size for file in package.iterdir()))
     tree = pytree.treespec_loads((package / _OUTPUTS_FILE).read_text())
 
     def call(*arguments: Any) -> Any:
         device = pytree.tree_leaves(arguments)[0].device  # a GPU worker runs a quantized model's regions on its CPU
-        return pytree.tree_unflatten([torch.from_numpy(output).to(device) for output in run(arguments)], tree)
+        with sessions.use(torch.get_num_threads()) as session:
+            outputs = run(session, arguments)
+        return pytree.tree_unflatten([torch.from_numpy(output).to(device) for output in outputs], tree)
 
     return call

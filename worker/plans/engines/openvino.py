@@ -20,7 +20,8 @@ class OpenVinoEngine(OnnxEngine):
 
     def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Forward:
         """Compile the graph."""
-        graph = CompiledGraph(package / MODEL_FILE, threads)
         return exported_forward(
-            package, lambda given: graph.run([x.contiguous().numpy() for x in pytree.tree_leaves(given)])
+            package,
+            lambda width: CompiledGraph(package / MODEL_FILE, width, streams=threads if width == 1 else 1),
+            lambda graph, given: graph.run([x.contiguous().numpy() for x in pytree.tree_leaves(given)]),
         )

@@ -41,6 +41,9 @@ _log: Final = logging.getLogger(__name__)
 _EVICTION_SECONDS: Final = 60.0
 """Maximum time that another thread waits for an eviction."""
 
+_BATCH_SHARE: Final = 0.6
+"""Share of the memory without models that batches may take. The rest is for inputs, results and gaps in the heap."""
+
 _IN_USE_SECONDS: Final = 60.0
 """Seconds after its last use for which a model is not evicted to make room for another model's FAST process."""
 
@@ -124,8 +127,8 @@ class Residency:
     A model that is being evicted accepts no new uses, and is unloaded when its last use ends. So a model in constant
     use cannot keep another one out. All methods must be called in the event loop; loading runs in threads.
 
-    The activation memory of forward passes is measured. Enough is kept free for the largest pass of any loaded model,
-    times the number of passes that can run at once. It comes from `spare` first, and then from the budget.
+    Enough memory is kept free for the largest forward pass of any loaded model. It comes from `spare` first, and then
+    from the budget.
 
     Args:
         device: the device that models are loaded to.
@@ -161,6 +164,8 @@ class Residency:
         """Called when custom weights are unloaded, to drop all data about them. Their number is unbounded."""
         self._loop = asyncio.get_running_loop()
         self._spare = max(spare, 0)
+        self._total = budget + spare
+        self._model_bytes = 0
         self._tier = tier
         self._host_budget = default_memory_budget(free_memory(torch.device("cpu")), config.device_sharers)
         self._device = device
@@ -282,6 +287,13 @@ class Residency:
         in_use = sum(each.memory_bytes for each in others if each.use_count or each.used_at > since)
         return self.plan_capacity(name) - in_use - sum(list(self._reserved.values()))
 
+    def batch_capacity(self) -> int:
+        """Return the bytes that the running batches may take together. Any thread may call it."""
+        return int(_BATCH_SHARE * (self._total - self._model_bytes))
+
+    def _count_model_bytes(self) -> None:
+        self._model_bytes = sum(each.memory_bytes for each in self.residents) + sum(self._reserved.values())
+
     def evict_idle(self, keep: ModelName) -> bool:
         """Evict the least recently used model that is idle, not pinned and not `keep`. Return whether there was one.
 
@@ -321,6 +333,7 @@ class Residency:
     def _loaded_or_failed(self, name: ModelName, done: asyncio.Task[None]) -> None:
         del self._loading[name]
         self._reserved.pop(name, None)
+        self._count_model_bytes()
         if not done.cancelled() and done.exception() is not None:
             _log.warning("cannot load %s: %s", name, done.exception())
 
@@ -386,6 +399,7 @@ class Residency:
                 victims = self._victims(size, name)
                 if victims is not None:
                     self._reserved[name] = size
+                    self._count_model_bytes()
                     await asyncio.gather(*(asyncio.shield(self._start_unload(resident)) for resident in victims))
                     return
                 pinned = sum(r.memory_bytes for r in self._residents.values() if r.pinned)
@@ -424,7 +438,7 @@ class Residency:
 
     def _activation_bytes(self, *models: ModelName) -> int:
         """Return the bytes that must be kept within the budget for the largest forward passes of these models."""
-        most = self.activations.at_once * max(map(self.activations.most, models), default=0)
+        most = max(map(self.activations.most, models), default=0)
         return max(most - self._spare, 0)
 
     def _grown(self) -> None:
@@ -433,6 +447,7 @@ class Residency:
 
     def _make_room_for_activations(self) -> None:
         """Evict the least recently used models if a forward pass has turned out to need their memory."""
+        self._count_model_bytes()
         for resident in (self._victims(0) or [])[: len(self._residents) - 1]:  # keep the model that just ran
             self._start_unload(resident)
 
@@ -450,6 +465,7 @@ class Residency:
             async with self._tolerating(f"keep {resident.name} in host memory"):
                 await self._offload(resident)
         del self._residents[resident.name]
+        self._count_model_bytes()
         if resident.name.is_custom:
             self._measured.pop(resident.name, None)
             self.activations.forget(resident.name)

@@ -1,4 +1,4 @@
-"""Measures the memory that forward passes need in addition to the model's weights."""
+"""Tracks the memory that forward passes need in addition to the model's weights."""
 
 from __future__ import annotations
 
@@ -7,14 +7,13 @@ import operator
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import torch
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.server.allocator import return_free_memory
 from zoofleet.worker.runtime.runners.plan import Plan
+from zoofleet.worker.runtime.runners.runner import Prepared, Runner
 
 __all__ = ["Activations"]
 
@@ -22,20 +21,17 @@ _SHAPES: Final = 1024
 """Maximum input shapes whose measurements are kept; the oldest are dropped. Detector inputs come in any size."""
 
 _MEASUREMENTS: Final = 2
-"""Measurements per shape. The minimum is used, because on a CPU a measurement includes other threads' allocations."""
-
-_RESET_PEAK: Final = "5"
-"""Writing this to /proc/self/clear_refs resets the process's peak resident memory; see proc_pid_clear_refs(5)."""
+"""Measurements per shape. The minimum is used, because a measurement includes other threads' allocations."""
 
 _Shape: TypeAlias = tuple[ModelName, Plan, tuple[int, ...], int]
 
 
 class Activations:
-    """The measured memory of forward passes, by model, plan, key and batch size.
+    """The memory of forward passes, by model, plan, key and batch size.
 
-    A measurement is the peak during the pass minus the usage before it: of torch's allocator on a CUDA device, and of
-    the process's resident memory on a CPU. Only a model's maximum matters, so a pass is not measured if one at least as
-    large has been.
+    On a CUDA device, it is the peak of torch's allocator during the pass minus the usage before it. Only a model's
+    maximum matters, so a pass is not measured if one at least as large has been. On a CPU, it is the runner's estimate
+    for one item, because batches and lanes shrink to fit the memory.
 
     Args:
         device: the device that models run on.
@@ -44,8 +40,6 @@ class Activations:
     def __init__(self, device: torch.device) -> None:
         self.on_growth: Callable[[], object] = lambda: None
         """Called in the device's thread when a forward pass has used more memory than any earlier one of its model."""
-        self.at_once = 1
-        """How many forward passes may run at once."""
         self._device = device
         self._taken: OrderedDict[_Shape, tuple[int, int]] = OrderedDict()  # bytes, and how often measured
         self._known: dict[tuple[ModelName, Plan], list[tuple[int, ...]]] = {}  # (count, *key), measured often enough
@@ -77,40 +71,21 @@ class Activations:
             self.on_growth()
 
     @contextlib.contextmanager
-    def measured(self, model: ModelName, plan: Plan, key: tuple[int, ...], count: int) -> Iterator[None]:
-        """Measure the forward pass in the block, unless one at least as large is known. Use in the device's thread."""
-        if any(_covers(known, (count, *key)) for known in self._known.get((model, plan), ())):
+    def measured(self, runner: Runner[Any], plan: Plan, item: Prepared, count: int) -> Iterator[None]:
+        """Record the pass of `count` such items in the block, unless one as large is known. Use in a device thread."""
+        if any(_covers(known, (count, *item.key)) for known in self._known.get((runner.name, plan), ())):
             yield
-            return
-        before = self._start()
-        yield  # a failed pass is not recorded
-        self.note(model, plan, key, count, max(self._peak() - before, 0))
-
-    def _start(self) -> int:
-        """Reset the peak memory counter, and return the bytes in use."""
-        if self._device.type == "cuda":
+        elif self._device.type == "cuda":
             torch.cuda.reset_peak_memory_stats(self._device)
-            return torch.cuda.memory_allocated(self._device)
-        return_free_memory()  # otherwise the pass could reuse freed memory without raising the peak
-        with contextlib.suppress(OSError):  # the kernel may lack this file, or deny access
-            Path("/proc/self/clear_refs").write_text(_RESET_PEAK)
-        return _status("VmRSS")
-
-    def _peak(self) -> int:
-        if self._device.type == "cuda":
-            return torch.cuda.max_memory_allocated(self._device)
-        return _status("VmHWM")
+            before = torch.cuda.memory_allocated(self._device)
+            yield  # a failed pass is not recorded
+            size = max(torch.cuda.max_memory_allocated(self._device) - before, 0)
+            self.note(runner.name, plan, item.key, count, size)
+        else:
+            self.note(runner.name, plan, item.key, count, runner.activation_bytes(item))
+            yield
 
 
 def _covers(known: tuple[int, ...], lengths: tuple[int, ...]) -> bool:
     """Return whether the batch `known` is at least as large in every entry: batch size, input sizes and options."""
     return len(known) == len(lengths) and all(map(operator.ge, known, lengths))
-
-
-def _status(field: str) -> int:
-    """Return a field of /proc/self/status in bytes, or 0 if it is not available."""
-    with contextlib.suppress(OSError):
-        for line in Path("/proc/self/status").read_text().splitlines():
-            if line.startswith(f"{field}:"):
-                return int(line.split()[1]) * 1024  # in kB, which are KiB (proc_pid_status(5))
-    return 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,6 +21,10 @@ _log: Final = logging.getLogger(__name__)
 
 _BUDGET_SHARE: Final = 0.6
 """Share of the free memory that models may take by default; the rest is for inputs, activations and outputs."""
+
+_OMP_PAUSE: Final = getattr(ctypes.CDLL(None), "omp_pause_resource_all", None)
+"""The OpenMP 5.0 function of the runtime that torch has loaded; None if it is older."""
+_OMP_PAUSE_SOFT: Final = 1
 
 
 def find_device(name: str, on_unused: Callable[[str], object] = lambda _: None) -> torch.device:
@@ -125,3 +130,13 @@ def use_threads(count: int) -> None:
     """
     torch.get_num_threads()
     torch.set_num_threads(count)
+
+
+def release_threads() -> None:
+    """End the threads that torch's operators have started for the current thread.
+
+    OpenMP keeps a team for each calling thread. If the teams together have more threads than there are cores, even idle
+    ones, it puts threads to sleep at each of a model's many barriers.
+    """
+    if _OMP_PAUSE is not None:
+        _OMP_PAUSE(_OMP_PAUSE_SOFT)

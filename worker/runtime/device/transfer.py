@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import torch
 from torch import Tensor
@@ -23,7 +23,6 @@ from zoofleet.worker.runtime.device.memory import CAPTURE_LOCK
 from zoofleet.worker.runtime.device.stacks import copy_stacks
 
 __all__ = [
-    "CPU_LANES",
     "CudaTransfer",
     "DeviceLostError",
     "Event",
@@ -34,9 +33,6 @@ __all__ = [
 ]
 
 _Outputs: TypeAlias = Sequence[Mapping[str, Tensor]]
-
-CPU_LANES: Final = 2
-"""Maximum batches that compute in parallel on a CPU."""
 
 
 class DeviceLostError(RuntimeError):
@@ -116,12 +112,8 @@ class HostTransfer(Transfer):
     wants_few_sizes = True  # oneDNN compiles each convolution for each size, and caches only 1,024 kernels
 
     def lanes(self, threads: int) -> int:
-        """Return 2 for two or three threads, and otherwise 1.
-
-        More threads share one batch. OpenMP keeps a thread team for each calling thread, and if the teams together have
-        more threads than there are cores, it puts them to sleep at each of a model's many barriers.
-        """
-        return CPU_LANES if threads // CPU_LANES == 1 else 1
+        """Return one lane for each thread."""
+        return threads
 
     def to_device(
         self, tensors: Sequence[Tensor], memory_format: torch.memory_format, table: Tensor | None = None

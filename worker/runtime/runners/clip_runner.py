@@ -33,6 +33,7 @@ class _ClipRunner(_RankingRunner[_ClipOptions]):
 
     options = _ClipOptions
     memory_format = torch.channels_last_3d
+    pixel_bytes = 2048
 
     @classmethod
     def window(cls, options: _ClipOptions) -> FrameWindow:

@@ -44,6 +44,7 @@ class FlowRunner(Runner[_FlowOptions]):
 
     options = _FlowOptions
     memory_format = torch.contiguous_format
+    pixel_bytes = 512
     module: RAFT
 
     @classmethod
@@ -109,6 +110,12 @@ class FlowRunner(Runner[_FlowOptions]):
         key = (*pair[0].shape, options.flow_size or 0, options.num_flow_updates)
         most = min(self._batch_size, max(_FLOW_BATCH_PIXELS // (size[0] * size[1]), 1))
         return Prepared(pair, size, key, most, table=table, states=states)
+
+    def _cpu_bytes(self, prepared: Prepared) -> int:
+        _, height, width, *_ = prepared.key
+        cells = height * width // _FLOW_STEP**2
+        # The correlation pyramid has a float32 for each pair of cells, and a third more for its smaller levels.
+        return super()._cpu_bytes(prepared) + 4 * cells**2 * 4 // 3
 
     def _padded(self, image: Tensor) -> Tensor:
         """Pad an image (3, H, W) to a size that RAFT accepts, (3, h, w), by repeating its last row and column."""

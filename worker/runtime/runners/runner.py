@@ -152,6 +152,9 @@ class Runner(ABC, Generic[_Options]):
     slowed down only optical flow, by 10%.
     """
 
+    pixel_bytes: ClassVar[int] = 1280
+    """Peak memory of a forward pass on a CPU for each input pixel. VGG and DeepLabV3 need this, most models less."""
+
     builder_arguments: ClassVar[Mapping[str, Any]] = MappingProxyType({})
     """Extra keyword arguments for the builders of this kind's models, in addition to their weights."""
 
@@ -201,6 +204,20 @@ class Runner(ABC, Generic[_Options]):
     def process_host_bytes(self) -> int:
         """The host memory in bytes that the model's child processes use."""
         return 0
+
+    def activation_bytes(self, prepared: Prepared) -> int:
+        """Estimate the worker's host memory that a forward pass takes for an item. 0 on a GPU or in a child process.
+
+        A process's memory cannot be measured per thread, and many batches begin before the first one has ended.
+        """
+        return 0 if self.has_process or self.device.type != "cpu" else self._cpu_bytes(prepared)
+
+    def _cpu_bytes(self, prepared: Prepared) -> int:
+        return self.pixel_bytes * prepared.nbytes // (3 * 4 if prepared.table is None else 3)
+
+    def max_lanes(self) -> int | None:
+        """Return how many batches fit at once into the model's child process. None for no limit. Must not block."""
+        return None
 
     def close(self) -> None:
         """Release resources that garbage collection would not free promptly. The model cannot run afterwards."""

@@ -50,6 +50,9 @@ __all__ = ["published", "runner_type"]
 _WITHOUT_BACKBONE: Final = MappingProxyType({"weights_backbone": None})
 """Builder arguments that turn off pretrained backbone weights, which the builders would otherwise download."""
 
+_HEAD_BYTES: Final = 64 << 20
+"""Memory for an image's anchors and boxes on a CPU, which hardly depends on its size."""
+
 
 @dataclass(frozen=True, slots=True)
 class _DetectOptions:
@@ -170,6 +173,7 @@ class _DetectRunner(Runner[_DetectOptions]):
     options = _DetectOptions
     builder_arguments = _WITHOUT_BACKBONE
     waits_for_device = True
+    pixel_bytes = 768
     module: Detector
 
     @property
@@ -190,6 +194,10 @@ class _DetectRunner(Runner[_DetectOptions]):
         if not self._transfer.pin_memory:  # only a GPU takes large images at their full size
             return 0
         return self.held_bytes(3 * min(sum(map(declared_pixels, media)), full_size_limit(self._config)))
+
+    def _cpu_bytes(self, prepared: Prepared) -> int:
+        height, width = prepared.key[:2]  # the detector resizes and pads the image to this size
+        return self.pixel_bytes * height * width + _HEAD_BYTES
 
     def _shrunk_size(self, size: Size) -> Size | None:
         """Return the size to which `prepare` shrinks an image, or None if the detector resizes it."""

@@ -113,13 +113,14 @@ Costs = dict[str, Any]
 class Cluster:
     """`zoofleet up` of this tree, or of the sources in `tree`."""
 
-    def __init__(self, stack: ExitStack, clocks: Path, tree: Path | None) -> None:
+    def __init__(self, stack: ExitStack, clocks: Path, tree: Path | None, **variables: str) -> None:
         self._clocks = clocks
         self._environment = os.environ | {
             "LD_PRELOAD": str(clocks / "gil_clock.so"),
             "PYTHONPATH": os.pathsep.join(map(str, [HERE / "feeding_site", *([tree / "src"] if tree else [])])),
             "FEEDING_CLOCKS": str(clocks),
             "ZOOFLEET_EXACT_ENGINE": "eager",
+            **variables,
         }
         folder = Path(tempfile.mkdtemp(dir=clocks))
         self._log, ready = folder / "log", folder / "ready"
@@ -160,6 +161,19 @@ class Cluster:
         assert pc.list_value_length(rows["boxes"]).unique().to_pylist() in ([None], [OBJECTS], [DENSE_OBJECTS])
         shutil.rmtree(output)
         return costs | {"command": np.array([usage.ru_utime + usage.ru_stime, self._gil_seconds(command.pid)])}
+
+    def worker_costs(self, *arguments: str) -> Any:
+        """Run a command, and return the CPU and GIL seconds of the worker, and then of each model process: (N, 2)."""
+        worker = next(server for server in self._up.children() if "worker" in server.cmdline())
+
+        def costs() -> dict[int, Any]:
+            counted = [each for each in (worker, *worker.children()) if (self._clocks / str(each.pid)).exists()]
+            return {each.pid: np.array([sum(each.cpu_times()[:2]), self._gil_seconds(each.pid)]) for each in counted}
+
+        before = costs()
+        if self._start(*arguments).wait():
+            raise SystemExit(self._log.read_text()[-5000:])
+        return np.array([after - before.get(pid, 0) for pid, after in costs().items()])
 
     def _start(self, *arguments: str) -> psutil.Popen:
         with self._log.open("ab") as log:
@@ -308,6 +322,11 @@ def write_yolo(path: Path, *, masks: bool = False) -> None:
     onnx.save(model, path)
 
 
+def build_clock(clocks: Path) -> None:
+    compiler = [os.environ.get("CC", "cc"), "-O2", "-shared", "-fPIC", HERE.parent / "harness/gil_clock.c"]
+    subprocess.run([*compiler, "-o", clocks / "gil_clock.so", "-ldl"], check=True)
+
+
 def built_tree(revision: str) -> Path:
     """Return the sources of a commit with their kernels. They are kept for the next run."""
     commit = subprocess.check_output(["git", "rev-parse", revision], cwd=HERE, text=True).strip()
@@ -359,8 +378,7 @@ def main() -> None:
     print(f"On: {Machine.here()}\nµs per result: CPU time / of which with the GIL. Limits are in results/s.\n")
     with tempfile.TemporaryDirectory(prefix="zf-feeding-") as name, ExitStack() as stack:
         clocks, work = Path(name), Path(name, "work")
-        compiler = [os.environ.get("CC", "cc"), "-O2", "-shared", "-fPIC", HERE.parent / "harness/gil_clock.c"]
-        subprocess.run([*compiler, "-o", clocks / "gil_clock.so", "-ldl"], check=True)
+        build_clock(clocks)
         warm_up = 2 * SHARD_IMAGES if arguments.items > 4 * SHARD_IMAGES else max(arguments.items // 4, 1)
         counts = {"start": 1, "warm-up": warm_up, "all": arguments.items}
         for inputs, count in counts.items():

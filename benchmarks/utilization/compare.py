@@ -26,7 +26,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, chdir
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -114,18 +114,15 @@ class Usage:
 
 
 class Cluster:
-    """`zoofleet up` of this tree, or of the sources in `tree`."""
+    """`zoofleet up` of this tree, or of the sources in `tree`. `settings` are for `site/sitecustomize.py`."""
 
-    def __init__(self, stack: ExitStack, root: Path, tree: Path | None, slowdown: float) -> None:
+    def __init__(
+        self, stack: ExitStack, root: Path, tree: Path | None, settings: dict[str, Any], workers: int = 1
+    ) -> None:
         folder = Path(tempfile.mkdtemp(dir=root))
         self._log, self._batches, ready = folder / "log", folder / "batches", folder / "ready"
         self._batches.touch()
-        settings = {
-            "device": {model: seconds * slowdown for model, seconds in DEVICE_SECONDS.items()},
-            "image_seconds": IMAGE_SECONDS * slowdown,
-            "frame_seconds": FRAME_SECONDS * slowdown,
-            "slowdown": slowdown,
-            "cores": CORES,
+        settings = settings | {
             "log": str(self._batches),
             "is_baseline": tree is not None,
         }
@@ -139,14 +136,15 @@ class Cluster:
             "XDG_STATE_HOME": str(folder / "state"),
         }
         options = ("--port", "0", "--data-dir", str(folder / "data"), "--uri-network", "127.0.0.0/8")
-        up = self._start("up", *options, "--threads", str(CORES), "--ready-file", str(ready))
+        sizes = ("--workers", str(workers), "--threads", str(settings["cores"] // workers))
+        up = self._start("up", *options, *sizes, "--ready-file", str(ready))
         stack.callback(up.wait)
         stack.callback(up.terminate)
         while not (ready.exists() and ready.read_text()):
             if up.poll() is not None:
                 raise SystemExit(self._log.read_text())
             time.sleep(0.2)
-        self._address = self._environment["ZOOFLEET_ADDRESS"] = ready.read_text().strip()
+        self.address = self._environment["ZOOFLEET_ADDRESS"] = ready.read_text().strip()
 
     def run(self, row: Row, given: Input, limit: float) -> Usage:
         """Run a job to its last good item, or for `limit` seconds from its first batch. Check a complete output."""
@@ -161,7 +159,7 @@ class Cluster:
         finally:
             command.kill()
             command.wait()
-            with zoofleet.Client(self._address) as client:
+            with zoofleet.Client(self.address) as client:
                 for job in client.list_jobs():
                     if not job.finished:
                         client.cancel_job(job.name)
@@ -171,12 +169,21 @@ class Cluster:
         shutil.rmtree(folder, ignore_errors=True)  # a cancelled job may still write
         return usage
 
+    def command(self, *arguments: str) -> None:
+        """Run a command to its end."""
+        if self._start(*arguments).wait():
+            raise SystemExit(self._log.read_text()[-5000:])
+
+    def batches(self) -> npt.NDArray[np.float64]:
+        """Return the start, end and items of each logged batch, (N, 3)."""
+        return np.array(self._batches.read_text().rpartition("\n")[0].split(), float).reshape(-1, 3)
+
     def _watch(self, command: subprocess.Popen[bytes], given: Input, limit: float) -> Usage:
         started = time.monotonic()
         while True:
             time.sleep(0.5)
             code, now = command.poll(), time.monotonic()
-            batches = np.array(self._batches.read_text().rpartition("\n")[0].split(), float).reshape(-1, 3)
+            batches = self.batches()
             done = batches[:, 2].sum() >= given.good
             if code == 0 or (done and given.bad):  # hanging URLs keep their job open for minutes
                 return Usage(batches, batches[-1, 1], is_complete=True, exit_time=None if code is None else now)
@@ -225,9 +232,16 @@ def main() -> None:
         (root / "work").mkdir()
         stack.enter_context(chdir(root / "work"))
         write_yolo(Path(MODELS["onnx"]))
-        clusters = {"this tree": Cluster(stack, root, None, slowdown)}
+        settings = {
+            "device": {model: seconds * slowdown for model, seconds in DEVICE_SECONDS.items()},
+            "image_seconds": IMAGE_SECONDS * slowdown,
+            "frame_seconds": FRAME_SECONDS * slowdown,
+            "slowdown": slowdown,
+            "cores": CORES,
+        }
+        clusters = {"this tree": Cluster(stack, root, None, settings)}
         if arguments.baseline:
-            clusters[arguments.baseline] = Cluster(stack, root, built_tree(arguments.baseline), slowdown)
+            clusters[arguments.baseline] = Cluster(stack, root, built_tree(arguments.baseline), settings)
         print("| row | version | device busy | items/s | seconds | longest idle, s | until exit, s |")
         print("| --- " * 7 + "|")
         for row in arguments.rows:

@@ -96,7 +96,7 @@ def _shards(store: Store, folder: Path, count: int, suffix: str, shard: bytes) -
 
 
 def local_files(_: Store, folder: Path, count: int) -> Input:
-    _link(folder, _image(), [f"{number}.jpg" for number in range(count)])
+    photos(folder, count)
     return Input(("--manifest", f"{folder}/"), count)
 
 
@@ -117,6 +117,16 @@ def stored_videos(store: Store, folder: Path, count: int) -> Input:
     names, video, frames = _videos(count)
     store.objects.update({f"{folder.name}/{name}": video for name in names})
     return Input(("--manifest", f"s3://{BUCKET}/{folder.name}/*.mp4", "--frames-per-second", str(SAMPLED_RATE)), frames)
+
+
+def photos(folder: Path, count: int) -> list[Path]:
+    _link(folder, _image(), [f"{number}.jpg" for number in range(count)])
+    return sorted(folder.iterdir())
+
+
+def long_video(folder: Path, frames: int) -> Path:
+    (path := folder / "long.mp4").write_bytes(_video(frames // FRAME_RATE))
+    return path
 
 
 def _link(folder: Path, data: bytes, names: list[str]) -> None:

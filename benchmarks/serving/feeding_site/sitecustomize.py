@@ -138,9 +138,11 @@ if any(Path(folder).match("build/feeding/*/src") for folder in sys.path):
     sys.meta_path[:] = [finder for finder in sys.meta_path if not type(finder).__module__.startswith("_editable_")]
 if "FEEDING_CLOCKS" in os.environ:
     count_gil_time(Path(os.environ["FEEDING_CLOCKS"]))
-    if {"zoofleet", "worker"} <= set(sys.orig_argv[:6]):
+    if {"zoofleet", "worker"} <= set(sys.orig_argv[:6]) and "FEEDING_REAL_NETWORKS" not in os.environ:
         note_download_threads(Path(os.environ["FEEDING_CLOCKS"]))
         empty_networks()
         empty_rcnns()
         empty_dense_networks()
         empty_clip_networks()
+elif "zoofleet.worker.runtime.onnx.process_main" in sys.orig_argv:
+    count_gil_time(Path(os.environ["LD_PRELOAD"]).parent)

@@ -1,4 +1,4 @@
-"""Runs in each process of `scripts/bench utilization`: gives the worker a GPU and 32 cores that sleep.
+"""Runs in each process of `scripts/bench utilization` and `lanes`: gives the worker a device and cores that sleep.
 
 Child processes inherit the import path but not the environment, so the settings are a file on that path.
 """
@@ -68,20 +68,17 @@ def stretched(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def simulate_host() -> None:
-    """Give the worker the defaults that it has with a GPU and many cores."""
+    """Give the worker the defaults that it has with many cores, and decoders that sleep."""
     from zoofleet import _cores
 
     replace(_cores, available_cores=lambda: SETTINGS["cores"])
 
     import torch
 
-    from zoofleet.worker import config, server
     from zoofleet.worker.runtime.runners.runner import Runner
 
     torch.set_num_threads(1)
     replace(torch, set_num_threads=lambda _: None)
-    replace(config.WorkerConfig, on_cuda=True)
-    replace(server, trim_pinned=lambda *_: None)
     seconds = SETTINGS["image_seconds"]
     replace(
         Runner,
@@ -90,10 +87,29 @@ def simulate_host() -> None:
     )
 
 
+def simulate_lanes() -> None:
+    """Let a classifier sleep in its lane. More threads do not shorten a batch."""
+    import torch
+
+    from zoofleet.worker.runtime.runners import task_runners
+
+    log = os.open(SETTINGS["log"], os.O_WRONLY | os.O_APPEND)
+    logits, embeddings = torch.rand(512, 1000), torch.rand(512, 512)
+
+    def classify(_runner: Any, batch: Any, _plan: Any) -> Any:
+        start = time.monotonic()
+        sleep_until(end := start + len(batch) * SETTINGS["lane_seconds"])
+        os.write(log, f"{start} {end} {len(batch)}\n".encode())
+        return logits[: len(batch)], embeddings[: len(batch)]
+
+    replace(task_runners._RUNNERS[task_runners.TaskKind.CLASSIFY], outputs=classify)
+
+
 def simulate_networks() -> None:
     """Let the zoo's networks take the device's time. As on CUDA, only detectors wait for it in their forward pass."""
     import torch
 
+    from zoofleet.worker import config, server
     from zoofleet.worker.runtime.cache import loading
     from zoofleet.worker.runtime.device.transfer import HostTransfer
     from zoofleet.worker.runtime.onnx.process import ModelProcess
@@ -124,6 +140,8 @@ def simulate_networks() -> None:
         sleep_until(device.launch("detector", len(batch)))
         return [found] * len(batch)
 
+    replace(config.WorkerConfig, on_cuda=True)
+    replace(server, trim_pinned=lambda *_: None)
     replace(HostTransfer, depth=2, is_time_shared=False, wants_few_sizes=False, wants_steady_shapes=True)
     replace(HostTransfer, lanes=lambda *_: 1, to_host=to_host)
     runners, kinds = task_runners._RUNNERS, task_runners.TaskKind
@@ -181,7 +199,7 @@ if SETTINGS:
         sys.meta_path[:] = [finder for finder in sys.meta_path if not type(finder).__module__.startswith("_editable_")]
     if {"zoofleet", "worker"} <= set(sys.orig_argv[:6]):
         simulate_host()
-        simulate_networks()
+        (simulate_lanes if "lane_seconds" in SETTINGS else simulate_networks)()
     elif "zoofleet.worker.runtime.onnx.process_main" in sys.orig_argv:
         simulate_cuda_provider()
     elif "zoofleet.worker.video.ffmpeg.forkserver" in sys.orig_argv:

@@ -75,7 +75,7 @@ def stream_window(lanes: int) -> int:
 
 def min_inflight(lanes: int) -> int:
     """Return the items that keep a worker's lanes busy with a slow model: running, being decoded, and in transit."""
-    return 3 * max(lanes - 1, 1)
+    return 4 * lanes if lanes > FEW_LANES else 3
 
 
 def item_too_large(size: int, limit: int) -> ItemTooLargeError:

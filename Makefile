@@ -22,6 +22,7 @@ test-kubernetes: install
 
 chaos: install
 	scripts/chaos
+	scripts/test tests/system/chaos/test_lanes.py
 
 check: install
 	scripts/check

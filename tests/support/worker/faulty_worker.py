@@ -27,18 +27,23 @@ from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 HANGING_SIZE: Final = (31, 17)
 """(H, W) of images at which the device hangs."""
 
+FAILING_SIZE: Final = (17, 31)
+"""(H, W) of images whose batch raises an error."""
+
 LOADING_SECONDS: Final = 1.5
 
 POISONED_BATCH: Final = 3
 
 
 def hang() -> None:
-    """Models take a while to load, and never come back from an image of `HANGING_SIZE`."""
+    """Models take a while to load, hang on an image of `HANGING_SIZE`, and fail on one of `FAILING_SIZE`."""
     forward, make_runner = runners._ClassifyRunner.forward, loading.make_runner
 
     def hanging(self: Any, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
         if any(prepared.image_size == HANGING_SIZE for prepared in batch):
             threading.Event().wait()
+        if any(prepared.image_size == FAILING_SIZE for prepared in batch):
+            raise RuntimeError("injected")
         return forward(self, batch, plan)
 
     def slow(*arguments: Any) -> Runner[Any]:
@@ -94,6 +99,5 @@ if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO)
     FAULTS[sys.argv[1]]()
     settings = json.loads(sys.argv[2])
-    asyncio.run(
-        serve(WorkerConfig(device="cpu", threads=8, **settings | {"schedulers": tuple(settings["schedulers"])}))
-    )
+    settings = {"device": "cpu", "threads": 1} | settings | {"schedulers": tuple(settings["schedulers"])}
+    asyncio.run(serve(WorkerConfig(**settings)))

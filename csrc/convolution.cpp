@@ -271,8 +271,12 @@ bool is_valid_expansion(const Params& first, const Params& second) {
            first.height == second.height && first.width == second.width;
 }
 
-// The minimum number of output rows of a depthwise convolution for which another thread is worth starting.
-constexpr int64_t kDepthwiseRows = 32;
+// The minimum number of output rows per thread of a depthwise convolution with a fused expansion. Each thread
+// also expands the rows around its own.
+constexpr int64_t kExpandedRows = 3;
+
+// About this many multiplications take as long as reading or writing one value.
+constexpr int64_t kProductsPerFloat = 32;
 
 // Treats subnormal floats (below 1.2e-38) as zero in this thread, while it exists. Some trained models have
 // many such values, and Intel CPUs compute with them many times more slowly.
@@ -300,19 +304,19 @@ void divide(int64_t threads, int64_t count, int64_t least, const Work& work) {
 
 void convolve(const Call& call, int64_t threads) {
     const Params& p = call.p;
+    const int64_t height = output_side(p, p.height), pixels = p.batch * height * output_side(p, p.width);
+    threads = useful_threads(threads, pixels * (2 * p.out_channels + Packing(p).size() / kProductsPerFloat));
     const auto split = [&](auto method, int64_t count, int64_t least) {
         divide(threads, count, least, [&](int64_t begin, int64_t end) { method(call, begin, end); });
     };
-    const int64_t height = output_side(p, p.height);
     if (is_winograd(p)) return split(winograd, winograd_tiles(p), 2 * kRows);
-    if (p.groups > 1) return split(depthwise, p.batch * height, kDepthwiseRows);
+    if (p.groups > 1) return split(depthwise, p.batch * height, 1);
     if (p.pool) return split(convolve_and_pool, p.batch * ceil_div(height, 2), 4);
     // The specialized 1x1 kernel (`pointwise`) does no prefetching. Use it only if the weights fit in the
     // cache, and not for wide pixels whose vectors straddle cache lines. Otherwise, use the general kernel.
     const bool is_pointwise = p.kernel_size == 1 && p.stride == 1 && !total_padding(p) &&
                               Packing(p).is_small() && (p.out_channels % 8 == 0 || p.out_channels < 128);
-    split(is_pointwise ? pointwise : convolve_directly, p.batch * height * output_side(p, p.width),
-          2 * kRows);
+    split(is_pointwise ? pointwise : convolve_directly, pixels, 2 * kRows);
 }
 
 }  // namespace
@@ -365,7 +369,7 @@ int32_t zoofleet_conv_expanded(const zoofleet_conv_step* expansion, const zoofle
     return zoofleet::guarded([&]() -> int32_t {
         const Call first{expansion->params, expansion->input, expansion->packed, nullptr, nullptr};
         const Call second{p, nullptr, depthwise->packed, nullptr, depthwise->output};
-        divide(threads, p.batch * output_side(p, p.height), kDepthwiseRows,
+        divide(threads, p.batch * output_side(p, p.height), kExpandedRows,
                [&](int64_t begin, int64_t end) { expanded_depthwise(first, second, begin, end); });
         return ZOOFLEET_OK;
     });

@@ -38,6 +38,9 @@ constexpr int64_t block_size(int64_t count, int64_t most) {
     return round_up(ceil_div(count, ceil_div(count, most)), kRows);
 }
 
+// Returns how many of `threads` are worth using for a layer that reads or writes `floats` values.
+constexpr int64_t useful_threads(int64_t threads, int64_t floats) { return std::min(threads, floats / 8192); }
+
 // Returns the zeros that are added to an axis, at both ends together.
 inline int64_t total_padding(const Params& p) { return 2 * p.padding + p.extra_padding; }
 

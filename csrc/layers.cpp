@@ -31,6 +31,12 @@ ZOOFLEET_INLINE void for_vectors(int64_t count, const Body& body) {
 // The vector at `pointer`, in such a body.
 #define ZOOFLEET_AT(width, pointer) (*(typename Lanes<decltype(width)::value>::Vector*)(pointer))
 
+// One thread's part of a layer: the output rows [first_row, end_row), numbered through all images.
+struct Rows {
+    const Layer& layer;
+    int64_t first_row = 0, end_row = 0;
+};
+
 // An operand of an elementwise layer for one image, read `group` pixels at a time.
 class Operand {
   public:
@@ -53,9 +59,7 @@ class Operand {
 
 // With `kIsPlain`, the layer is not leaky and has no activation.
 template <bool kIsPlain>
-struct Elementwise {
-    const Layer& layer;
-
+struct Elementwise : Rows {
     // Returns the number of pixels to treat as one row of floats, so that few channels fill the vectors too.
     int64_t group_size() const {
         for (const Images& each : {layer.input, layer.factor, layer.term, layer.output}) {
@@ -72,10 +76,12 @@ struct Elementwise {
         const bool is_leaky = !kIsPlain && layer.is_leaky;
         Params p{};
         if (!kIsPlain) p.activation = layer.activation;
-        for (int64_t image = 0; image < out.batch; ++image) {
+        for (int64_t image = first_row / out.height; image * out.height < end_row; ++image) {
             const Operand input(layer.input, image, group), factor(layer.factor, image, group),
                 term(layer.term, image, group);
-            for (int64_t pixel = 0; pixel < pixels; pixel += group) {
+            const int64_t begin = std::max<int64_t>(first_row * out.width - image * pixels, 0);
+            const int64_t end = std::min(end_row * out.width - image * pixels, pixels);
+            for (int64_t pixel = begin; pixel < end; pixel += group) {
                 const float* const inputs = input.first + pixel * input.pitch;
                 const float* const factors = factor.first + pixel * factor.pitch;
                 const float* const terms = term.first + pixel * term.pitch;
@@ -89,22 +95,20 @@ struct Elementwise {
                     y = y > highest ? highest : y;
                     store_activations<decltype(width)::value, 1, 1>(p, &y, {outputs + i}, 0);
                 };
-                for_vectors<W>(std::min(group, pixels - pixel) * out.channels, compute);
+                for_vectors<W>(std::min(group, end - pixel) * out.channels, compute);
             }
         }
     }
 };
 
-struct Mean {
-    const Layer& layer;
-
+struct Mean : Rows {
     template <int W>
     ZOOFLEET_INLINE void run() const {
         constexpr int64_t kBlock = 16;  // pixels that stay in the cache until all their channels are added
         const Images in = layer.input;
         const int64_t pixels = pixels_of(in), length = pixels / layer.groups;
         std::vector<float> sums(in.channels), next(in.channels);
-        for (int64_t image = 0; image < in.batch; ++image) {
+        for (int64_t image = first_row; image < end_row; ++image) {
             std::vector<double> totals(in.channels);
             for (int64_t start = image * pixels; start < (image + 1) * pixels; start += length) {
                 for (int64_t first = 0; first < length; first += kBlock) {
@@ -127,16 +131,14 @@ struct Mean {
     }
 };
 
-struct Upsample {
-    const Layer& layer;
-
+struct Upsample : Rows {
     template <int W>
     ZOOFLEET_INLINE void run() const {
         const Images in = layer.input, out = layer.output;
         const int64_t factor = out.width / in.width, apart = in.channels > out.channels ? out.channels : 0;
         // A row of a square is copied at once if it is contiguous in both arrays.
         const int64_t together = apart == out.pitch ? factor : 1, count = together * out.channels;
-        for (int64_t row = 0; row < out.batch * out.height; ++row) {
+        for (int64_t row = first_row; row < end_row; ++row) {
             for (int64_t j = 0; j < factor; j += together) {
                 const float* const from =
                     in.data + row / factor * in.width * in.pitch + (row % factor * factor + j) * apart;
@@ -159,9 +161,7 @@ struct Upsample {
 };
 
 // Each input row is resized horizontally once, and two such rows are blended into an output row.
-struct Bilinear {
-    const Layer& layer;
-
+struct Bilinear : Rows {
     template <int W>
     static ZOOFLEET_INLINE void blend(const float* first, const float* second, float fraction, int64_t count,
                                       float* to) {
@@ -190,7 +190,7 @@ struct Bilinear {
         const int64_t length = out.width * out.channels, group = out.pitch == out.channels ? out.width : 1;
         const auto lines = allocate(2 * length);
         int64_t held[2] = {-1, -1};  // the input rows in `lines`: an even one and an odd one
-        for (int64_t row = 0; row < out.batch * out.height; ++row) {
+        for (int64_t row = first_row; row < end_row; ++row) {
             const float place = layer.positions[row % out.height];
             const int64_t top = static_cast<int64_t>(place), first = row / out.height * in.height;
             const int64_t above = first + top, below = first + std::min(top + 1, in.height - 1);
@@ -206,9 +206,7 @@ struct Bilinear {
     }
 };
 
-struct Shuffle {
-    const Layer& layer;
-
+struct Shuffle : Rows {
     static ZOOFLEET_INLINE void interleave(const float* __restrict from, int64_t groups, int64_t size,
                                            float* __restrict to) {
         for (int64_t c = 0; c < size; ++c) {
@@ -220,10 +218,16 @@ struct Shuffle {
     ZOOFLEET_INLINE void run() const {
         const Images in = layer.input, out = layer.output;
         const int64_t groups = layer.groups, size = in.channels / groups;
-        for (int64_t pixel = 0; pixel < in.batch * pixels_of(in); ++pixel) {
+        for (int64_t pixel = first_row * in.width; pixel < end_row * in.width; ++pixel) {
             float *const from = in.data + pixel * in.pitch, *const to = out.data + pixel * out.pitch;
-            // The compiler vectorizes the loop only for a constant number of groups.
-            groups == 2 ? interleave(from, 2, size, to) : interleave(from, groups, size, to);
+            // The compiler vectorizes the loop only if one of its counts is constant.
+            if (groups == 2) {
+                interleave(from, 2, size, to);
+            } else if (size == 2) {
+                for (int64_t c = 0; c < groups; ++c) to[c] = from[2 * c], to[groups + c] = from[2 * c + 1];
+            } else {
+                interleave(from, groups, size, to);
+            }
         }
     }
 };
@@ -248,11 +252,18 @@ bool lie_within(const float* positions, int64_t count, int64_t side) {
                        [=](double place) { return place >= 0 && place < side; });
 }
 
-int32_t run_layer(int32_t kind, const Layer& layer) {
+int32_t run_layer(int32_t kind, const Layer& layer, int32_t threads) {
     const Images &in = layer.input, &out = layer.output;
     const auto run_if = [&](bool fits, const auto& step) -> int32_t {
-        if (fits) run(layer.lanes, step);
-        return fits ? ZOOFLEET_OK : ZOOFLEET_INVALID_ARGUMENT;
+        if (!fits) return ZOOFLEET_INVALID_ARGUMENT;
+        const int64_t floats = out.batch * (pixels_of(in) + pixels_of(out)) * out.channels;
+        const auto run_rows = [&](int64_t begin, int64_t end) {
+            auto part = step;
+            part.first_row = begin, part.end_row = end;
+            run(layer.lanes, part);
+        };
+        parallel_for(useful_threads(threads, floats), out.batch * out.height, run_rows);
+        return ZOOFLEET_OK;
     };
     if (!is_valid(in) || !is_valid(out) || in.batch != out.batch) return ZOOFLEET_INVALID_ARGUMENT;
     if (layer.lanes != 4 && layer.lanes != 8 && layer.lanes != 16) return ZOOFLEET_INVALID_ARGUMENT;
@@ -262,26 +273,26 @@ int32_t run_layer(int32_t kind, const Layer& layer) {
             const bool fits = broadcasts(in, out) && broadcasts(layer.factor, out) &&
                               broadcasts(layer.term, out) && layer.activation >= ZOOFLEET_IDENTITY &&
                               layer.activation <= ZOOFLEET_SIGMOID;
-            return layer.activation || layer.is_leaky ? run_if(fits, Elementwise<false>{layer})
-                                                      : run_if(fits, Elementwise<true>{layer});
+            return layer.activation || layer.is_leaky ? run_if(fits, Elementwise<false>{{layer}})
+                                                      : run_if(fits, Elementwise<true>{{layer}});
         }
         case ZOOFLEET_MEAN: {
             const bool fits = layer.groups > 0 && pixels_of(in) % layer.groups == 0;
-            return run_if(fits && keeps_channels && has_size(out, 1, 1), Mean{layer});
+            return run_if(fits && keeps_channels && has_size(out, 1, 1), Mean{{layer}});
         }
         case ZOOFLEET_UPSAMPLE: {
             const int64_t factor = out.width / in.width;
             const bool fits = keeps_channels || in.channels == factor * factor * out.channels;
-            return run_if(fits && has_size(out, factor * in.height, factor * in.width), Upsample{layer});
+            return run_if(fits && has_size(out, factor * in.height, factor * in.width), Upsample{{layer}});
         }
         case ZOOFLEET_INTERPOLATE: {
             const bool fits = layer.positions && lie_within(layer.positions, out.height, in.height) &&
                               lie_within(layer.positions + out.height, out.width, in.width);
-            return run_if(fits && keeps_channels, Bilinear{layer});
+            return run_if(fits && keeps_channels, Bilinear{{layer}});
         }
         case ZOOFLEET_SHUFFLE: {
             const bool fits = layer.groups > 0 && in.channels % layer.groups == 0;
-            return run_if(fits && keeps_channels && has_size(out, in.height, in.width), Shuffle{layer});
+            return run_if(fits && keeps_channels && has_size(out, in.height, in.width), Shuffle{{layer}});
         }
         default:
             return ZOOFLEET_INVALID_ARGUMENT;
@@ -297,9 +308,10 @@ int32_t run_step(const zoofleet_step& step, int32_t threads) {
         case ZOOFLEET_CONV_EXPANDED:
             return zoofleet_conv_expanded(conv, conv + 1, threads);
         case ZOOFLEET_MAX_POOL:
-            return zoofleet_max_pool(&conv->params, conv->input, conv->output);
+            return zoofleet_max_pool(&conv->params, conv->input, threads, conv->output);
         default:
-            return guarded([&] { return run_layer(step.kind, *static_cast<const Layer*>(step.arguments)); });
+            return guarded(
+                [&] { return run_layer(step.kind, *static_cast<const Layer*>(step.arguments), threads); });
     }
 }
 

@@ -30,6 +30,7 @@ struct MaxPool {
     const Params& p;
     const float* input;
     float *line, *output;
+    int64_t first_row, end_row;
 
     template <int W>
     ZOOFLEET_INLINE void window(const float* pixels, int64_t place, int64_t side, int64_t step,
@@ -44,7 +45,7 @@ struct MaxPool {
     ZOOFLEET_INLINE void run() const {
         const int64_t height = output_side(p, p.height), width = output_side(p, p.width);
         const int64_t row_pitch = p.width * p.input_pitch;
-        for (int64_t row = 0; row < p.batch * height; ++row) {
+        for (int64_t row = first_row; row < end_row; ++row) {
             const float* const image = input + row / height * p.height * row_pitch;
             for (int64_t x = 0; x < p.width; ++x)
                 window<W>(image + x * p.input_pitch, row % height, p.height, row_pitch,
@@ -69,12 +70,17 @@ bool is_valid(const Params& p) {
 }  // namespace
 }  // namespace zoofleet::conv
 
-int32_t zoofleet_max_pool(const zoofleet_conv_params* params, const float* input, float* output) {
+int32_t zoofleet_max_pool(const zoofleet_conv_params* params, const float* input, int32_t threads,
+                          float* output) {
     using namespace zoofleet::conv;
     if (!is_valid(*params)) return ZOOFLEET_INVALID_ARGUMENT;
     return zoofleet::guarded([&]() -> int32_t {
-        const auto line = allocate(params->width * params->in_channels);
-        run(params->lanes, MaxPool{*params, input, line.get(), output});
+        const Params& p = *params;
+        const int64_t shares = useful_threads(threads, p.batch * p.height * p.width * p.in_channels);
+        zoofleet::parallel_for(shares, p.batch * output_side(p, p.height), [&](int64_t begin, int64_t end) {
+            const auto line = allocate(p.width * p.in_channels);
+            run(p.lanes, MaxPool{p, input, line.get(), output, begin, end});
+        });
         return ZOOFLEET_OK;
     });
 }

@@ -1,5 +1,4 @@
-// Threading helpers. Each call starts and joins its own threads, because a thread pool would not survive a
-// fork, and OpenMP would conflict with torch's OpenMP runtime in the same process.
+// Helpers for threads, instruction sets and errors.
 
 #ifndef ZOOFLEET_PARALLEL_H_
 #define ZOOFLEET_PARALLEL_H_
@@ -9,10 +8,9 @@
 #include <cstdint>
 #include <exception>
 #include <new>
-#include <system_error>
-#include <thread>
 #include <vector>
 
+#include "thread_pool.h"
 #include "zoofleet_ops.h"
 
 // ZOOFLEET_CLONES compiles a function three times, for AVX-512, AVX2 and baseline x86-64. The best version
@@ -28,28 +26,27 @@
 namespace zoofleet {
 
 // Splits [0, count) into up to `threads` contiguous ranges and calls body(begin, end) on them in parallel.
-// The calling thread runs the first range, and any range whose thread could not be started.
+// The calling thread runs the first range, and any range that no other thread has started by then.
 template <typename Body>
 void parallel_for(int64_t threads, int64_t count, const Body& body) {
     const int64_t shares = std::max<int64_t>(1, std::min(threads, count));
+    if (shares == 1) return body(int64_t{0}, count);
     std::vector<std::exception_ptr> errors(static_cast<std::size_t>(shares));
-    const auto run = [&](int64_t share) noexcept {
+    const PoolThread::Task run = [&](int64_t share) noexcept {
         try {
             body(count * share / shares, count * (share + 1) / shares);
         } catch (...) {
             errors[static_cast<std::size_t>(share)] = std::current_exception();
         }
     };
-    std::vector<std::thread> workers;
-    workers.reserve(static_cast<std::size_t>(shares - 1));
-    int64_t started = 1;
-    try {
-        for (; started < shares; ++started) workers.emplace_back(run, started);
-    } catch (const std::system_error&) {
-    }
+    const std::vector<PoolThread*> others = ThreadPool::borrow(static_cast<std::size_t>(shares - 1));
+    int64_t offered = 1;
+    for (PoolThread* other : others) other->offer(run, offered++);
     run(0);
-    for (int64_t share = started; share < shares; ++share) run(share);
-    for (std::thread& worker : workers) worker.join();
+    for (int64_t share = offered; share < shares; ++share) run(share);
+    for (PoolThread* other : others) other->run_if_offered();
+    for (PoolThread* other : others) other->wait_until_idle();
+    ThreadPool::release(others);
     for (const std::exception_ptr& error : errors) {
         if (error) std::rethrow_exception(error);
     }

@@ -6,7 +6,7 @@
 // current CUDA device for the `_cuda` functions. Boxes are (x1, y1, x2, y2). A `dtype` argument selects
 // float32 or float64 for every floating-point array of the call.
 //
-// CPU functions use at most `threads` threads, which exit before the call returns. CUDA functions only
+// CPU functions use at most `threads` threads, which are kept for later calls. CUDA functions only
 // enqueue work on `stream`, a cudaStream_t. Most functions return a `zoofleet_status`, and their outputs are
 // undefined unless it is ZOOFLEET_OK. The others return a size, a version or nothing. No function throws an
 // exception.
@@ -335,7 +335,8 @@ ZOOFLEET_API int32_t zoofleet_run_steps(const zoofleet_step* steps, int64_t coun
 // Max pooling of `input` (batch, height, width, in_channels). The dilation must be 1, and the padding at most
 // half the kernel size. Uses only these fields of `params`: the input shape, kernel_size, stride, padding,
 // extra_padding, dilation, lanes, input_pitch and output_pitch.
-ZOOFLEET_API int32_t zoofleet_max_pool(const zoofleet_conv_params* params, const float* input, float* output);
+ZOOFLEET_API int32_t zoofleet_max_pool(const zoofleet_conv_params* params, const float* input,
+                                       int32_t threads, float* output);
 
 // The next four functions write masks in COCO's compressed run-length encoding (RLE), which is the `counts`
 // string of pycocotools. The strings are stored back to back in the buffer `counts`, of `capacity` bytes, and

@@ -138,7 +138,7 @@ def time_stage(model: onnx.ModelProto, stage: Stage, values: Mapping[str, np.nda
             own[name][...] = value.transpose(0, 2, 3, 1)
         if calls := list(stage._joined(operators, own, {})):
             part = part_of(model, feed, [operators[-1].output])
-            yield time_layer(part, feed, lambda calls=calls: [call() for call in calls], rounds)
+            yield time_layer(part, feed, lambda calls=calls: [call(1) for call in calls], rounds)
 
 
 def report(path: Path, arguments: argparse.Namespace) -> list[Timing]:
@@ -148,7 +148,7 @@ def report(path: Path, arguments: argparse.Namespace) -> list[Timing]:
     shape = [size or default for size, default in zip(adapt_inputs(original)["shape"], defaults, strict=True)]
     pixels = np.random.default_rng(0).random([shape[axis] for axis in (0, 2, 3, 1)], np.float32).transpose(0, 3, 1, 2)
     model, reference = _rewritten(file := original.SerializeToString()), CpuSession(file, 1)
-    graph = PartitionedGraph(model, Library(_library.cpu._name, 1), lambda part: open_session(part, 1))
+    graph = PartitionedGraph(model, Library(_library.cpu._name), 1)
     planes = np.ascontiguousarray(pixels, reference.dtype)
     ours, theirs = shortest([lambda: graph.run(pixels), lambda: reference.run(planes, None)], arguments.rounds)
 

@@ -115,14 +115,14 @@ def random_layer(geometry, rng):
 
 def expanded_conv2d(images, *layers):
     """Run two results of `random_layer` as one expanded convolution."""
-    kernels, steps = library.Library(_library.cpu._name, torch.get_num_threads()), []
+    kernels, steps = library.Library(_library.cpu._name), []
     output = images.permute(0, 2, 3, 1).numpy().copy()
     for packed, (*fields, lanes), activation in layers:
         source, geometry, kernels._lanes = output, library.Geometry(*fields), lanes
         output = np.empty((len(source), *map(geometry.output_side, source.shape[1:3]), geometry.out_channels), "f4")
         weights = library.PackedWeights(geometry, packed.numpy(), is_direct=False, is_winograd=False)
         steps.append(kernels.bind(weights, source, output, activation=activation))
-    kernels.joined([kernels.expanded(*steps)])()
+    kernels.joined([kernels.expanded(*steps)])(torch.get_num_threads())
     return torch.from_numpy(output).permute(0, 3, 1, 2)
 
 

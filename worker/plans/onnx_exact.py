@@ -52,11 +52,17 @@ _MIN_ROUNDS: Final = 3
 _MAX_ROUNDS: Final = 15
 _TIMING_SECONDS: Final = 1.5
 
+_DISTURBED: Final = 1.3
+"""A round is disturbed if an engine takes this many times its shortest time. These are CPU times, which other processes
+change only through shared caches and cores."""
+
 
 @dataclass(slots=True)
 class _Workload:
     waiting_seconds: float = 0.0
     is_polled: bool = False
+    postponed_until: float = 0.0
+    """After a disturbed trial, the seconds of work at which the next one is due."""
 
 
 class OpenVinoTrials:
@@ -105,7 +111,7 @@ class OpenVinoTrials:
             return
         workload, seconds, samples = self._workloads[runner], runner.exact_seconds, runner.exact_samples or ()
         is_idle = seconds == seconds_before and runner.process.is_idle
-        if seconds >= _MIN_WORK_SECONDS and len(samples) >= VALIDATED_CALLS:
+        if seconds >= max(_MIN_WORK_SECONDS, workload.postponed_until) and len(samples) >= VALIDATED_CALLS:
             known = self._cached(runner)
             if is_idle or max(seconds, workload.waiting_seconds) >= _repaying_seconds(known):
                 runner.exact_samples = None
@@ -145,6 +151,10 @@ class OpenVinoTrials:
             for item in samples[1:]:
                 runner.outputs_in(process, [item], None)
             trial = known or _timed(runner, process, samples, time.monotonic() - start)
+            if trial is None:
+                self._workloads[runner] = _Workload(postponed_until=runner.exact_seconds + _BUSY_WORK_SECONDS)
+                runner.exact_samples = []
+                return
             self._store(runner, trial)
             if _wins(trial):
                 cleanup.pop_all()
@@ -182,8 +192,18 @@ def _repaying_seconds(known: Trial | None) -> float:
     return known.seconds / (1 - known.shares[0]) if _wins(known) else 0.0
 
 
-def _timed(runner: _OnnxRunner, process: ModelProcess, samples: Sequence[Prepared], start_seconds: float) -> Trial:
-    """Time a validated process and the model's current one, in turns."""
+def _undisturbed(rounds: list[tuple[float, float]]) -> list[tuple[float, float]]:
+    """Return the pairs of times that count. If all of `_MAX_ROUNDS` have one winner, a disturbance does not matter."""
+    if not rounds or (len(rounds) == _MAX_ROUNDS and len({new <= CLEARLY_FASTER * old for new, old in rounds}) == 1):
+        return rounds
+    new_limit, old_limit = (_DISTURBED * min(times) for times in zip(*rounds, strict=True))
+    return [(new, old) for new, old in rounds if new <= new_limit and old <= old_limit]
+
+
+def _timed(
+    runner: _OnnxRunner, process: ModelProcess, samples: Sequence[Prepared], start_seconds: float
+) -> Trial | None:
+    """Time a validated process and the model's current one, in turns on one thread. None if that was disturbed."""
     rounds: list[tuple[float, float]] = []
     count, deadline = min(GROUP, samples[-1].max_batch), time.monotonic() + _TIMING_SECONDS
     for item in islice(cycle(samples), _MAX_ROUNDS):
@@ -191,8 +211,10 @@ def _timed(runner: _OnnxRunner, process: ModelProcess, samples: Sequence[Prepare
         current = runner.image_seconds(runner.process, item, count)
         if kernels.message or not kernels.is_used:  # until then, a call of the kernels also runs ONNX Runtime
             rounds.append((runner.image_seconds(process, item, count), current))
-        if len(rounds) >= _MIN_ROUNDS and time.monotonic() > deadline:
+        if len(_undisturbed(rounds)) >= _MIN_ROUNDS and time.monotonic() > deadline:
             break
+    if len(rounds := _undisturbed(rounds)) < _MIN_ROUNDS:
+        return None
     share = statistics.median(new / current for new, current in rounds)
     current_ms = 1e3 * statistics.median(current for _, current in rounds)
     message = f"{OPENVINO_FLOAT32} takes {share * current_ms:.1f} ms per image instead of {current_ms:.1f} ms"

@@ -89,8 +89,9 @@ def build(runner: _OnnxRunner, plan: Plan, capacity: Callable[[], int], serving:
     saturated = first.point(lambda level: min(max(4 * level - 384, 0), 255))  # rounding may overflow at the extremes
     drawn = [runner.prepare([picture], runner.default_options()) for picture in (saturated, second)]
     on_gpu = None if serving is None else _GpuTimer(runner, serving, drawn[1])
+    run = partial(runner.outputs, threads=1)  # as under load; a thread's CPU time also ignores other processes
     if on_gpu is None:
-        runner.outputs(drawn[:1], EXACT)
+        run(drawn[:1], EXACT)
     if (on_gpu.batch_seconds if on_gpu else runner.process.cpu_seconds) < MIN_SECONDS:
         runner.serve_fast(None, message=f"the model is too small to gain from {plan.name}")
         return
@@ -104,14 +105,14 @@ def build(runner: _OnnxRunner, plan: Plan, capacity: Callable[[], int], serving:
             if len(times) >= _MIN_IMAGES and time.monotonic() - start > _SECONDS:
                 break
             with contextlib.suppress(InvalidArgumentError):  # the error is reported when the item itself runs
-                compared.append((item, wanted := runner.outputs([item], EXACT)))
-                least = min(least, _compare(runner, item, wanted, runner.outputs([item], plan)))
+                compared.append((item, wanted := run([item], EXACT)))
+                least = min(least, _compare(runner, item, wanted, run([item], plan)))
                 times.append((runner.process.cpu_seconds * 1e3, fast.cpu_seconds * 1e3))
         # Also check a batch, because it takes a different code path than a single image.
         same = (pair for pair in compared if pair[0].key == compared[0][0].key)
         batch = list(islice(cycle(same), min(GROUP, drawn[0].max_batch)))
         with contextlib.suppress(ResourceExhaustedError):
-            given = runner.outputs([item for item, _ in batch], plan)
+            given = run([item for item, _ in batch], plan)
             for row, (item, wanted) in enumerate(batch):
                 _compare(runner, item, wanted, [each[row : row + 1] for each in given])
     except FloatingPointError as error:

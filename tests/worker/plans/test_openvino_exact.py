@@ -126,7 +126,9 @@ async def test_it_is_not_used_if_it_deviates_or_does_not_fit(tmp_path, config, c
 @pytest.mark.parametrize("kind", ["float", "float16"])
 def test_every_kind_of_input_is_computed_in_float32(shape, kind):
     images = np.random.default_rng(0).random((5, 3, 4, 6), np.float32)
-    (found,) = OpenVinoFloat32Session(graphs.model("y", "y = Mul(x, x)", shape, kind), 1, (4, 6)).run(images, ["y"])
+    (found,) = OpenVinoFloat32Session(lambda: graphs.model("y", "y = Mul(x, x)", shape, kind), 1, (4, 6)).run(
+        images, ["y"]
+    )
     np.testing.assert_allclose(found, images[:, : int(shape[3])] ** 2, rtol=1e-6)
 
 
@@ -136,7 +138,7 @@ def test_equal_values_are_ranked_by_their_indices(count, largest):
     body = f"f = Flatten(x) k = Constant<value_ints = [{count}]>() v, i = TopK<largest = {largest}>(f, k)"
     file = graph("y", f"{body} y = Cast<to = 1>(i)", "float[N, 3, 20, 20] x")
     images = np.random.default_rng(0).integers(2, size=(5, 3, 20, 20)).astype(np.float32)
-    (indices,) = OpenVinoFloat32Session(file, 1, (20, 20)).run(images, ["y"])
+    (indices,) = OpenVinoFloat32Session(lambda: file, 1, (20, 20)).run(images, ["y"])
     ranked = np.argsort(images.reshape(5, -1) * (-1 if largest else 1), kind="stable")
     np.testing.assert_array_equal(indices, ranked[:, :count])
 
@@ -156,5 +158,29 @@ def test_the_parts_of_a_large_concatenation_are_convolved_separately(joined, win
     openvino_cpu._convolve_parts(model := openvino_cpu.import_openvino().Core().read_model(file))
     assert [each.get_type_name() for each in model.get_ops()].count("Convolution") == convolutions
     images = np.random.default_rng(0).random((3, 3, 300, 300), np.float32)
-    given = OpenVinoFloat32Session(file, 1, (300, 300)).run(images, ["y"])
+    given = OpenVinoFloat32Session(lambda: file, 1, (300, 300)).run(images, ["y"])
     np.testing.assert_allclose(given, CpuSession(file, 1).run(images, ["y"]), atol=1e-5)
+
+
+def test_disturbed_rounds_do_not_count():
+    assert onnx_exact._undisturbed([(30, 208), (30, 20), (90, 21), (31, 22)]) == [(30, 20), (31, 22)]
+
+
+async def test_a_disturbed_trial_is_repeated_and_not_cached(tmp_path, config, monkeypatch):
+    timed, trials = onnx_exact._timed, []
+    monkeypatch.setattr(onnx_exact, "_BUSY_WORK_SECONDS", 0)
+    monkeypatch.setattr(onnx_exact, "_timed", lambda *given: timed(*given) if trials else trials.append(None))
+    with (
+        contextlib.closing(
+            make_runner(await added(tmp_path, config, graphs.classifier()), torch.device("cpu"), config)
+        ) as runner,
+        contextlib.closing(Planner(config)) as planner,
+    ):
+
+        def has_switched():
+            planner.consider(runner, (), 0, 0.0)
+            scores(runner)
+            return runner.process.is_openvino
+
+        await until(has_switched, 120)
+    assert trials

@@ -79,6 +79,7 @@ def test_the_original_graph_runs_with_eager_or_if_the_rewritten_one_is_refused(
             "file": stored.fileno(),
             "offset": 0,
             "threads": 1,
+            "width": 1,
             "gpu": None,
             "is_fast": False,
             "is_openvino": False,

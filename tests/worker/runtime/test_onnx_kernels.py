@@ -20,7 +20,7 @@ from zoofleet.worker.runtime.onnx.kernels.library import Geometry, Library, Unsu
 from zoofleet.worker.runtime.onnx.kernels.partition import PartitionedGraph
 from zoofleet.worker.runtime.onnx.kernels.session import KernelSession, _rewritten
 from zoofleet.worker.runtime.onnx.process import ModelProcess
-from zoofleet.worker.runtime.onnx.sessions import CpuSession, open_session, simplified
+from zoofleet.worker.runtime.onnx.sessions import CpuSession, simplified
 from zoofleet.worker.runtime.onnx.stored import write_graph
 
 KERNELS = _library.cpu._name
@@ -31,9 +31,9 @@ def photos(count=1, height=24, width=20):
     return RNG.standard_normal((count, 3, height, width), np.float32)
 
 
-def partitioned(file, threads=1):
+def partitioned(file):
     model = onnx.load_from_string(simplified(file))
-    return PartitionedGraph(model, Library(KERNELS, threads), lambda part: open_session(part, 1))
+    return PartitionedGraph(model, Library(KERNELS), 1)
 
 
 def assert_close(given, wanted, message=""):
@@ -47,7 +47,7 @@ def test_random_graphs_equal_onnx_runtime(first_seed):
     for seed in range(first_seed, first_seed + 50):
         made = RandomGraph(seed)
         try:
-            ours = partitioned(made.file(), threads=1 + seed % 3)
+            ours = partitioned(made.file())
         except UnsupportedError as error:
             assert "none of its convolutions" in str(error), seed  # noqa: PT017
             continue
@@ -55,7 +55,7 @@ def test_random_graphs_equal_onnx_runtime(first_seed):
         for count, size in zip((2, 1, 3), itertools.cycle(made.sizes)):
             images = photos(count, *size)
             ours._workspace.memory[:] = np.nan  # no result may depend on what a buffer held
-            values = ours.run(images)
+            values = ours.run(images, threads=1 + seed % 3)
             for name, wanted in zip(made.outputs, reference.run(images, made.outputs), strict=True):
                 assert_close(values[name], wanted, f"seed {seed}, output {name}")
     assert compared >= 40
@@ -196,9 +196,9 @@ def test_a_graph_with_inconsistent_shapes_is_refused(tail, constants):
     with pytest.raises(Exception, match="ONNXRuntimeError"):
         KernelSession(lambda: file, 1, KERNELS).run(photos(), ["y"])
     # The kernels' own checks hold also if ONNX Runtime has not seen the graph first.
-    model, library = onnx.load_from_string(file), Library(KERNELS, 1)
+    model, library = onnx.load_from_string(file), Library(KERNELS)
     with pytest.raises(Exception) as raised:
-        PartitionedGraph(model, library, lambda part: open_session(part, 1)).run(photos())
+        PartitionedGraph(model, library, 1).run(photos())
     assert raised.type is UnsupportedError or "ONNXRuntimeError" in str(raised.value)
 
 
@@ -209,8 +209,8 @@ def test_max_pool_equals_torch(channels, size, stride):
     images[0, 4, 3, 0], images[1, :, :, -1] = torch.nan, -torch.inf
     expected = torch.max_pool2d(images.permute(0, 3, 1, 2).contiguous(), size, stride, size // 2).permute(0, 2, 3, 1)
     output = np.zeros(expected.shape, np.float32)
-    library, window = Library(KERNELS, 2), Geometry(channels, channels, size, stride, size // 2, 1, channels)
-    library.joined([library.bind_max_pool(window, images.numpy(), output)])()
+    library, window = Library(KERNELS), Geometry(channels, channels, size, stride, size // 2, 1, channels)
+    library.joined([library.bind_max_pool(window, images.numpy(), output)])(2)
     np.testing.assert_array_equal(output, expected)
 
 
@@ -246,7 +246,7 @@ WIDE = np.zeros((2, 6, 6, 12), np.float32)
     [WIDE, WIDE[..., :3], WIDE[..., :8:2], WIDE[:, ::-1, :, :4], WIDE[:, :5, :, :4], WIDE.astype(float)[..., :4]],
 )
 def test_the_library_refuses_arrays_that_a_kernel_would_misread(images):
-    library = Library(KERNELS, 1)
+    library = Library(KERNELS)
     packed = library.pack(Geometry(4, 4, 1, 1, 0, 1, 1), np.ones((4, 4, 1, 1)), np.ones(4))
     options = {"activation": Activation.SILU, "residual": None, "when": Residual.NONE, "pool": False}
     library.bind(packed, WIDE[..., 2:6], np.empty((2, 6, 6, 4), np.float32), **options)

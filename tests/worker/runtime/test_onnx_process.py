@@ -13,7 +13,7 @@ from tests.support import onnx_graphs as graphs
 
 from zoofleet.errors import InternalError, ResourceExhaustedError
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.onnx import process as processes
+from zoofleet.worker.runtime.onnx import child as child_module
 from zoofleet.worker.runtime.onnx.process import FAILURES, ModelProcess
 from zoofleet.worker.runtime.onnx.stored import write_graph
 
@@ -57,7 +57,7 @@ def test_a_crash_costs_only_the_run_that_crashes_again_alone(path):
     ):
         try:
             poisoned = pool.submit(process.run, SHAPE, always_kill, ["y"])
-            until(lambda: len(process._free) < 3 and process._child._resident() > process.host_bytes + (30 << 20))
+            until(lambda: not process.is_idle and process._child._resident() > process.host_bytes + (30 << 20))
             assert process.run(SHAPE, kill_once_both_run, ["y"])[0].tolist() == [[5, 5, 5]]
             assert isinstance(poisoned.exception(), InternalError)
         finally:
@@ -67,8 +67,8 @@ def test_a_crash_costs_only_the_run_that_crashes_again_alone(path):
 
 def test_a_growing_process_is_killed_before_the_host_runs_out(path, monkeypatch):
     with contextlib.closing(ModelProcess("m", path, torch.device("cpu"), CONFIG)) as process:
-        monkeypatch.setattr(processes, "_MARGIN_BYTES", 30 << 20)
-        monkeypatch.setattr(processes, "available_host_memory", lambda: 0)
+        monkeypatch.setattr(child_module, "_MARGIN_BYTES", 30 << 20)
+        monkeypatch.setattr(child_module, "available_host_memory", lambda: 0)
         with pytest.raises(ResourceExhaustedError, match="more memory than the worker has free"):
             process.run(SHAPE, lambda batch: batch.fill_(1), ["y"])
 

@@ -25,7 +25,7 @@ def test_runs_with_changing_layouts_leave_earlier_arrays_alone(outputs, joined, 
         Slice(("joined",), "tail", 12),
         Elementwise("tail", "last", term=1.0),
     ]
-    tested = stage.Stage(Library(_library.cpu._name, 1), operators, CHANNELS, outputs.split(), {})
+    tested = stage.Stage(Library(_library.cpu._name), operators, CHANNELS, outputs.split(), {})
     workspace, random, kept = stage.Workspace(), np.random.default_rng(0), []
     for order, lends in product("CFC", (False, True)):
         x, y = (np.array(random.integers(99, size=(2, 3, 5, 8)), np.float32, order=order) for _ in range(2))

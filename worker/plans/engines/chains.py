@@ -58,17 +58,13 @@ class _Staged(nn.Module):
             if isinstance(operator, Convolution):  # as buffers, the weights count toward the plan's memory
                 self.register_buffer(operator.output, torch.from_numpy(operator.weights.values))
         operators = fused(graph.operators, set(outputs))
-        self._new_stage = partial(Stage, operators=operators, channels=graph.channels, outputs=outputs, guards={})
-        self._stages: dict[int, Stage] = {}
-        """The stage for each number of threads."""
+        self._stage = Stage(Library(_library.cpu._name), operators, graph.channels, outputs, guards={})
         self._workspace = workspace
 
     def _run(self, inputs: Sequence[Tensor]) -> list[np.ndarray]:
         """Return the outputs as new arrays (N, H, W, C), given the inputs in the order of their first use."""
-        if (threads := torch.get_num_threads()) not in self._stages:
-            self._stages[threads] = self._new_stage(Library(_library.cpu._name, threads))
         arrays = [each.numpy(force=True).transpose(0, 2, 3, 1) for each in inputs]
-        return self._stages[threads].run(self._workspace, arrays, None)
+        return self._stage.run(self._workspace, arrays, None, threads=torch.get_num_threads())
 
 
 class Chain(_Staged):
@@ -129,7 +125,7 @@ class _Graph:
     def __init__(self) -> None:
         self.operators: list[Operator] = []
         self.channels: dict[str, int] = {}
-        self._library = Library(_library.cpu._name, 1)
+        self._library = Library(_library.cpu._name)
 
     def input_of(self, module: nn.Module) -> str:
         name = self._next_name

@@ -18,9 +18,6 @@ __all__ = ["GROUP", "CompiledGraph", "import_openvino", "installed_version"]
 _CACHED_KERNELS: Final = 500
 """Capacity of OpenVINO's kernel cache. Each new image size adds kernels, by default up to hundreds of megabytes."""
 
-_STREAMS: Final = 2
-"""Concurrent inferences if each uses one thread. They share the weights."""
-
 GROUP: Final = 4
 """The batch size for small graphs, which saves MobileNetV3 a quarter of its time."""
 _SMALL_BYTES: Final = 32 << 20
@@ -115,6 +112,7 @@ class CompiledGraph:
         graph: an ONNX file, or its path.
         threads: CPU threads of one run.
         size: the height and width of all images. Only a graph that takes any size needs it.
+        streams: the number of runs at once. They share the weights.
         is_exact: whether to compute in float32. Images are then channels-last, (N, h, w, C).
         is_stable: whether `TopK` ranks equal values by their indices, as ONNX specifies. That is much slower.
 
@@ -132,10 +130,11 @@ class CompiledGraph:
         threads: int,
         size: Sequence[int] = (),
         *,
+        streams: int = 1,
         is_exact: bool = False,
         is_stable: bool = False,
     ) -> None:
-        core, streams = import_openvino().Core(), _STREAMS if threads == 1 else 1
+        core = import_openvino().Core()
         settings = {"INFERENCE_PRECISION_HINT": "f32" if is_exact else "bf16", "NUM_STREAMS": streams}
         settings["ENABLE_CPU_PINNING"] = False
         settings |= {"INFERENCE_NUM_THREADS": streams * threads, "ENABLE_HYPER_THREADING": True}

@@ -77,6 +77,7 @@ def run_batch(
     bgr: bool,
     batch_size: int,
     min_score: float | None = None,
+    threads: int = 1,
 ) -> list[Tensor]:
     """Run images of one size, and return the named outputs.
 
@@ -89,6 +90,7 @@ def run_batch(
         bgr: whether the model takes B, G, R.
         batch_size: the batch is padded to this size with its last image.
         min_score: as for `ModelProcess.run`.
+        threads: the threads that the call may use on a CPU.
     """
     padded = [image if image.ndim == 4 else image[None] for image in images]
     count = sum(stack.shape[0] for stack in padded)
@@ -103,7 +105,7 @@ def run_batch(
             look_up(padded, table, memory_format, batch, bgr=bgr)
 
     shape = (max(count, batch_size), *padded[0].shape[1:])
-    return process.run(shape, fill, outputs, table, bgr=bgr, min_score=min_score)
+    return process.run(shape, fill, outputs, table, bgr=bgr, min_score=min_score, threads=threads)
 
 
 class _OnnxRunner(Runner[Any]):
@@ -168,6 +170,11 @@ class _OnnxRunner(Runner[Any]):
     @property
     def process_host_bytes(self) -> int:
         return sum(each.host_bytes for each in (self.process, self._fast) if each)
+
+    def max_lanes(self) -> int | None:
+        if self.worker_device.type != "cpu":
+            return None
+        return min(each.max_lanes for each in (self.process, self._fast) if each)
 
     def close(self) -> None:
         self._is_closed = True
@@ -277,24 +284,30 @@ class _OnnxRunner(Runner[Any]):
             return Placement(size, size, size)
         return self._preset.reduced_placement(prepared.reduced_size or size, size)
 
-    def outputs(self, batch: Sequence[Prepared], plan: Plan, min_score: float | None = None) -> Any:
-        """Return the tensors of `output_names`, then any embedding, each (N, ...). See `ModelProcess.run`."""
+    def outputs(
+        self, batch: Sequence[Prepared], plan: Plan, min_score: float | None = None, *, threads: int | None = None
+    ) -> Any:
+        """Return the tensors of `output_names`, then any embedding, each (N, ...). See `ModelProcess.run`.
+
+        By default, the call uses as many threads as torch does in the calling thread.
+        """
+        threads = threads or torch.get_num_threads()
         if plan is EXACT:
             try:
-                return self._exact_outputs(batch, min_score)
+                return self._exact_outputs(batch, min_score, threads)
             finally:
                 self._sync_plans_with_engine()
         if (fast := self._fast) is None or fast.fallback:
             raise UnavailableError(fast.fallback if fast else "its process has ended")
         try:
-            return self.outputs_in(fast, batch, min_score)
+            return self.outputs_in(fast, batch, min_score, threads)
         except InvalidArgumentError as error:  # rerun with EXACT to see if the input is at fault; keep the plan
             raise FloatingPointError(str(error)) from None
 
-    def _exact_outputs(self, batch: Sequence[Prepared], min_score: float | None) -> list[Tensor]:
+    def _exact_outputs(self, batch: Sequence[Prepared], min_score: float | None, threads: int) -> list[Tensor]:
         process, samples, last = self.process, self.exact_samples, batch[-1]
         try:
-            outputs = self.outputs_in(process, batch, min_score)
+            outputs = self.outputs_in(process, batch, min_score, threads)
         except ZoofleetError as error:
             with self._replacing:
                 if process is self.process:
@@ -302,7 +315,7 @@ class _OnnxRunner(Runner[Any]):
                         raise
                     _log.warning("%s: %s", self.name, note := f"{OPENVINO_FLOAT32} failed in a forward pass: {error}")
                     self.serve_exact(self.start_process(tries_kernels=True), note)
-            return self._exact_outputs(batch, min_score)
+            return self._exact_outputs(batch, min_score, threads)
         self.exact_seconds += process.cpu_seconds
         if samples is not None and len(samples) < VALIDATED_CALLS and last.table is not None:
             picture = last.inputs[0]
@@ -316,10 +329,14 @@ class _OnnxRunner(Runner[Any]):
         run_batch(process, images, item.table, self._outputs, bgr=False, batch_size=count, min_score=CLEAR_SCORE)
         return process.cpu_seconds / count
 
-    def outputs_in(self, process: ModelProcess, batch: Sequence[Prepared], min_score: float | None) -> list[Tensor]:
+    def outputs_in(
+        self, process: ModelProcess, batch: Sequence[Prepared], min_score: float | None, threads: int = 1
+    ) -> list[Tensor]:
         """Like `outputs`, but in a given process."""
         images, bgr = stacks_of([item.inputs for item in batch]), self._preset.preprocessing.bgr
-        run = partial(run_batch, process, images, batch[0].table, self._outputs, bgr=bgr, min_score=min_score)
+        run = partial(
+            run_batch, process, images, batch[0].table, self._outputs, bgr=bgr, min_score=min_score, threads=threads
+        )
         needed = max(len(batch), self._fixed_batch)
         count = self._steady_count(images[0].shape[1:], needed) if process.is_on_gpu else needed
         try:
@@ -358,7 +375,9 @@ def start_runner(
     """
     runner = kind(name, path, device, config)
     try:
-        runner.outputs([runner.prepare([next(drawn_pictures(1, TRIAL_SIZE))], runner.default_options())], EXACT)
+        runner.outputs(
+            [runner.prepare([next(drawn_pictures(1, TRIAL_SIZE))], runner.default_options())], EXACT, threads=1
+        )
     except BaseException:
         runner.close()
         raise

@@ -45,30 +45,32 @@ class FirstTokenSession:
     """
 
     def __init__(self, rewritten: bytes, read_graph: Callable[[], bytes], threads: int) -> None:
-        self._session = CpuSession(rewritten, threads)
-        self.dtype, self.clock = self._session.dtype, self._session.clock
+        self._session = CpuSession(rewritten, threads, lambda: keep_first_token(read_graph()))
+        self.dtype = self._session.dtype
         self._read_graph, self._threads = read_graph, threads
         self._is_validated = False
+        self._untouched: CpuSession | None = None
         self._lock = threading.Lock()
 
-    def run(self, images: np.ndarray, names: Sequence[str]) -> list[Any]:
+    def run(self, images: np.ndarray, names: Sequence[str], threads: int = 1) -> list[Any]:
         """Return the named outputs for images (N, 3, h, w)."""
-        with self._lock:
-            if not self._is_validated:
-                return self._validated(images, names)
-        return self._session.run(images, names)
-
-    def _validated(self, images: np.ndarray, names: Sequence[str]) -> list[Any]:
         from zoofleet.worker.runtime.onnx.validation import Expected, is_blank
 
-        untouched = CpuSession(self._read_graph(), self._threads)
-        outputs = untouched.run(images, names)
+        with self._lock:  # concurrent calls share one copy of the untouched file
+            if not self._is_validated and self._untouched is None:
+                self._untouched = CpuSession(self._read_graph(), self._threads, self._read_graph)
+            session, untouched = self._session, self._untouched
+        if untouched is None:
+            return session.run(images, names, threads)
+        outputs = untouched.run(images, names, threads)
         if not is_blank(images):
             expected = Expected(dict(zip(names, outputs, strict=True)), {}, 0.0)
-            error, _ = expected.largest_error(dict(zip(names, self._session.run(images, names), strict=True)))
-            self._session, self._is_validated = self._session if error <= 1 else untouched, True
-        del untouched
-        return_free_memory()
+            error, _ = expected.largest_error(dict(zip(names, session.run(images, names), strict=True)))
+            with self._lock:
+                self._session = self._session if error <= 1 else untouched
+                self._untouched, self._is_validated = None, True
+            del session, untouched
+            return_free_memory()
         return outputs
 
 

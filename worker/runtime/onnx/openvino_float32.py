@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import numpy as np
 import onnx
 
 from zoofleet._serving.server.allocator import return_free_memory
-from zoofleet.worker.runtime.device.openvino_cpu import CompiledGraph
 from zoofleet.worker.runtime.onnx.first_token import keep_first_token
-from zoofleet.worker.runtime.onnx.sessions import VALIDATED_CALLS, CpuSession
+from zoofleet.worker.runtime.onnx.sessions import VALIDATED_CALLS, CpuSession, compiled_graphs
 from zoofleet.worker.runtime.onnx.validation import Expected
 from zoofleet.worker.runtime.onnx.widening import widen
 
@@ -28,9 +26,10 @@ class OpenVinoFloat32Session:
     """OpenVINO in float32, for images of one size. Used like `CpuSession`.
 
     Args:
-        file: the ONNX file. Any float16 is computed in float32.
+        read_graph: returns the ONNX file. Any float16 is computed in float32.
         threads: the number of threads per run.
         size: the height and width of the images.
+        streams: the number of runs at once.
         is_detector: whether the outputs are boxes, whose order among equal scores does not matter.
 
     Raises:
@@ -39,23 +38,32 @@ class OpenVinoFloat32Session:
 
     dtype = "float32"
 
-    def __init__(self, file: bytes, threads: int, size: Sequence[int], *, is_detector: bool = False) -> None:
-        model = onnx.load_from_string(file)
+    def __init__(
+        self,
+        read_graph: Callable[[], bytes],
+        threads: int,
+        size: Sequence[int],
+        *,
+        streams: int = 1,
+        is_detector: bool = False,
+    ) -> None:
+        model = onnx.load_from_string(file := read_graph())
         operators = {node.op_type for node in model.graph.node}
         if found := operators & _UNVERIFIABLE:
             raise ValueError(f"a graph with {min(found)} cannot be validated")
         files = [model.SerializeToString(), file] if widen(model.graph) else [file]
         del model
-        self._graph = CompiledGraph(keep_first_token(files[0]), threads, size, is_exact=True, is_stable=not is_detector)
+        self._graphs = compiled_graphs(
+            lambda: _rewritten(read_graph()), threads, streams, size=size, is_exact=True, is_stable=not is_detector
+        )
         self._references = [CpuSession(each, threads) for each in files]
         self._has_ranking = "TopK" in operators
         self._calls = 0
-        self.clock = time.process_time if threads == 1 else time.perf_counter  # OpenVINO uses its own threads
 
-    def run(self, images: np.ndarray, names: Sequence[str]) -> list[Any]:
+    def run(self, images: np.ndarray, names: Sequence[str], threads: int = 1) -> list[Any]:
         """Return the named outputs for images (N, 3, h, w). Raises FloatingPointError if a validated call deviates."""
-        taken = images[:, :1] if self._graph.is_gray else images
-        outputs = self._graph.run([np.ascontiguousarray(taken.transpose(0, 2, 3, 1))], names)
+        taken = images[:, :1] if self._graphs.narrow.is_gray else images
+        outputs = self._graphs.run(threads, [np.ascontiguousarray(taken.transpose(0, 2, 3, 1))], names)
         if references := self._references:  # another thread may clear them
             self._validate(names, outputs, [each.run(images, names) for each in references])
             self._calls += 1
@@ -74,3 +82,8 @@ class OpenVinoFloat32Session:
         error, name = Expected(in_float32, dict(*in_float16), 0.0).largest_error(named(outputs))
         if error > 1:
             raise FloatingPointError(f"{name:.80} differs from ONNX Runtime by {error:.3g} times the tolerance")
+
+
+def _rewritten(file: bytes) -> bytes:
+    model = onnx.load_from_string(file)
+    return keep_first_token(model.SerializeToString() if widen(model.graph) else file)

@@ -11,24 +11,18 @@ import functools
 import json
 import logging
 import math
-import mmap
 import os
-import socket
-import subprocess
 import threading
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final
 
-import psutil
 import torch
 from torch import Tensor
 
-from zoofleet import _launcher
 from zoofleet._wire.status import MODEL_OUTPUT
 from zoofleet.errors import (
     DeadlineExceededError,
@@ -41,14 +35,13 @@ from zoofleet.errors import (
 )
 from zoofleet.models.ops import _library
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.memory_files import fix_size, memory_file
-from zoofleet.worker.runtime.device.devices import available_host_memory
 from zoofleet.worker.runtime.device.memory import default_onnx_limit
-from zoofleet.worker.runtime.device.transfer import CPU_LANES, DeviceLostError, transfer_for
-from zoofleet.worker.runtime.onnx import process_main
+from zoofleet.worker.runtime.device.transfer import DeviceLostError
+from zoofleet.worker.runtime.onnx.admission import Admission
+from zoofleet.worker.runtime.onnx.child import Cause, Child, LostError
 from zoofleet.worker.runtime.onnx.gpu_graph import Anchors
 from zoofleet.worker.runtime.onnx.output_buffers import OutputBuffers
-from zoofleet.worker.runtime.onnx.process_main import AREA_BYTES, MESSAGE_BYTES, TABLE_BYTES
+from zoofleet.worker.runtime.onnx.process_main import AREA_BYTES, TABLE_BYTES
 from zoofleet.worker.runtime.onnx.sessions import KernelReport
 from zoofleet.worker.runtime.onnx.stored import graph_offset
 
@@ -59,8 +52,8 @@ _log: Final = logging.getLogger(__name__)
 FAILURES: Final = Counter(crash=0, device=0, memory=0, timeout=0)
 """The number of processes that were lost or killed, by cause."""
 
-_CHANNELS: Final = CPU_LANES + 1
-"""The number of channels to a child process: one for each of the batcher's threads."""
+_GPU_CHANNELS: Final = 3
+"""The calls at once on a GPU worker. On a CPU, each lane has a channel, including the overtaking lane."""
 
 _FILE_COPIES: Final = 3
 """Loading a model needs about this many times its file's size in host memory."""
@@ -70,14 +63,6 @@ _CONTEXT_BYTES: Final = 512 << 20
 
 _CUDA_HOST_BYTES: Final = 8 << 30
 """Bytes added to the child's memory limit on a GPU, for the writable address space that the CUDA libraries reserve."""
-
-_POLL_SECONDS: Final = 0.05
-_FROZEN_SECONDS: Final = 5.0
-"""A poll that takes this long means that the worker was suspended. That time does not count against the model."""
-
-_MARGIN_BYTES: Final = 256 << 20
-"""A child that has grown by this many bytes during a call is killed if the host has fewer than this many free, because
-a container that reaches its memory limit loses all its processes."""
 
 _LOAD_SECONDS: Final = 120.0
 """Minimum timeout in seconds for loading. ONNX Runtime folds a graph's constants while loading, which may never end."""
@@ -96,109 +81,9 @@ _PAUSE_SECONDS: Final = 2.0
 _pauses: Final[dict[str, float]] = {}
 """The earliest monotonic time of the next start, for each model whose last start on the GPU failed."""
 
-_Cause = Literal["crash", "device", "memory", "timeout"]
-
-
-class _LostError(Exception):
-    """The process has ended, or must be killed."""
-
-    def __init__(self, cause: _Cause, message: str = "", *, is_transient: bool = False) -> None:
-        super().__init__(message)
-        self.cause: _Cause = cause
-        self.is_transient = is_transient
-
 
 class _LastCall(threading.local):
     seconds = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class _Channel:
-    end: socket.socket
-    area: Tensor  # uint8 (AREA_BYTES,), shared with the process
-
-    def view(self, shape: Sequence[int], dtype: str, start: int = 0) -> Tensor:
-        kind: torch.dtype = getattr(torch, dtype)
-        return self.area[start : start + math.prod(shape) * kind.itemsize].view(kind).view(tuple(shape))
-
-
-class _Child:
-    """One process and its channels."""
-
-    def __init__(self, settings: dict[str, Any]) -> None:
-        self.channels: list[_Channel] = []
-        self.memory_bytes = 0
-        """The process's resident memory in bytes after its last response."""
-        self.dtype = "float32"
-        self.is_on_gpu = False
-        with contextlib.ExitStack() as passed:
-            descriptors = []
-            for _ in range(_CHANNELS):
-                ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-                ours.settimeout(_POLL_SECONDS)
-                passed.enter_context(theirs)
-                passed.callback(os.close, area := memory_file("onnx"))
-                fix_size(area, AREA_BYTES)
-                self.channels.append(_Channel(ours, torch.frombuffer(mmap.mmap(area, AREA_BYTES), dtype=torch.uint8)))
-                descriptors.append((theirs.fileno(), area))
-            argument = json.dumps({**settings, "channels": descriptors})
-            self._process = subprocess.Popen(
-                _launcher.command(process_main.__name__, argument, memory=settings["memory"]),
-                stdin=subprocess.PIPE,  # stays open, so that the child can tell when the worker has died
-                stdout=subprocess.DEVNULL,
-                pass_fds=(settings["file"], *(each for pair in descriptors for each in pair)),
-                env=_launcher.environment("CUDA_", "NVIDIA_", OPENBLAS_NUM_THREADS="1"),
-                start_new_session=True,  # Ctrl+C must not end it while the worker drains
-            )
-        self._usage = psutil.Process(self._process.pid)
-        self.kill = weakref.finalize(self, _kill, self._process)
-        weakref.finalize(self, _close, [channel.end for channel in self.channels])
-
-    @property
-    def is_running(self) -> bool:
-        return self._process.poll() is None
-
-    def answer(self, channel: _Channel, deadline: float, is_cancelled: Callable[[], bool] = bool) -> dict[str, Any]:
-        """Wait for the child's next message until `deadline`, a monotonic time, or raise `_LostError`."""
-        while True:
-            began = time.monotonic()
-            try:
-                answer: dict[str, Any] = json.loads(channel.end.recv(MESSAGE_BYTES))
-            except TimeoutError:
-                if is_cancelled():
-                    self.kill()
-                    raise UnavailableError("the worker is shutting down") from None
-                if (waited := time.monotonic() - began) > _FROZEN_SECONDS:
-                    deadline += waited
-                if time.monotonic() >= deadline:
-                    raise _LostError("timeout") from None
-                if self._resident() > self.memory_bytes + _MARGIN_BYTES and available_host_memory() < _MARGIN_BYTES:
-                    raise _LostError("memory", is_transient=True) from None
-                continue
-            except (OSError, ValueError):  # a closed socket returns an empty message, which is not JSON
-                raise _LostError("crash") from None
-            # Replace the process: its allocator would keep the memory that it has taken, and most CUDA errors persist
-            # until the process exits.
-            if answer.get("cause") in ("memory", "device"):
-                raise _LostError(answer["cause"], answer["error"])
-            self.memory_bytes = self._resident()
-            return answer
-
-    def _resident(self) -> int:
-        with contextlib.suppress(psutil.Error):
-            return int(self._usage.memory_info().rss)
-        return 0
-
-
-def _kill(process: subprocess.Popen[bytes]) -> bool:
-    with process:  # leaving the block waits for the process to exit
-        process.kill()
-    return True
-
-
-def _close(ends: Sequence[socket.socket]) -> None:
-    for end in ends:
-        end.close()
 
 
 def expected_bytes(size: int, device: torch.device) -> int:
@@ -212,6 +97,9 @@ class ModelProcess:
     If the process dies during a call, another call may have caused it, so the call is retried once, alone in a new
     process. On a GPU, each new process first runs a trial batch. The model falls back to the CPU only if the CUDA
     provider can never run it.
+
+    On a CPU, the process is built for calls of one thread, and opens further engines for wider calls. If the model is
+    too slow for one thread, or too large for a further engine, the process is replaced by one for fewer, wider calls.
 
     Args:
         name: the model's name, for errors.
@@ -271,10 +159,13 @@ class ModelProcess:
         self._gpu_limit = config.onnx_gpu_bytes or default_onnx_limit(device, config.device_sharers)
         threads, memory = config.resolved_threads(), config.onnx_memory_bytes + _FILE_COPIES * size
         self._load_seconds = max(config.onnx_timeout, _LOAD_SECONDS)
+        self._threads, self._copy_bytes = threads, _FILE_COPIES * size
+        self._width = threads if self._gpu_bytes else 1  # the `Child.width` that the model needs
+        self._channels = _GPU_CHANNELS if self._gpu_bytes else threads + 1
         self._settings = {
             "file": self._file.fileno(),
             "offset": graph_offset(self._file),
-            "threads": threads if self._gpu_bytes else threads // transfer_for(device).lanes(threads),
+            "threads": threads,
             "memory": memory + (_CUDA_HOST_BYTES + _FILE_COPIES * size if self._gpu_bytes else 0),
             "timeout": self._load_seconds,
             "gpu": device.index or 0 if self._gpu_bytes else None,
@@ -289,17 +180,14 @@ class ModelProcess:
         self._buffers = OutputBuffers()
         self._activation_bytes = 0.0  # per input value
         self._most_values = math.prod(trial)
-        self._turns = threading.Condition()
-        self._free = list(range(_CHANNELS))
-        self._exclusive = 0  # calls that have, or wait for, all channels
-        self._is_serial = False  # set once concurrent calls have exceeded the memory limit
-        self._slowest = 0.0  # seconds per input value
+        self._admission = Admission(self._channels, is_measured=not self._gpu_bytes)
+        self._slowest = 0.0  # seconds per input value, on one thread
         self._suspect_until = 0.0
         self._starting = threading.Lock()
         self._last_call = _LastCall()
         try:
-            self._child = self._start(math.inf)
-        except _LostError as lost:
+            self._child = self._first_child()
+        except LostError as lost:
             if lost.cause == "timeout":
                 raise InvalidWeightsError(f"loading {name} took more than {self._load_seconds:g} s") from None
             error = self._error(lost, "loading")
@@ -313,11 +201,16 @@ class ModelProcess:
     @property
     def is_idle(self) -> bool:
         """Whether no call is running."""
-        return len(self._free) == _CHANNELS
+        return not self._admission.running
+
+    @property
+    def max_lanes(self) -> int:
+        """How many calls should run at once on a CPU: one per thread, or fewer if memory or time requires it."""
+        return min(self._admission.max_calls, self._threads // self._width)
 
     @property
     def cpu_seconds(self) -> float:
-        """Seconds of the calling thread's last call: CPU time if the model has one thread, otherwise elapsed time."""
+        """Seconds of the calling thread's last call: the CPU time of all its threads, or elapsed time on a GPU."""
         return self._last_call.seconds
 
     @property
@@ -347,6 +240,7 @@ class ModelProcess:
         *,
         bgr: bool = False,
         min_score: float | None = None,
+        threads: int = 1,
     ) -> list[Tensor]:
         """Run one batch, and return the named outputs as float32.
 
@@ -358,61 +252,102 @@ class ModelProcess:
             table: the normalized value of each of the 256 levels of each channel, float32 (3, 256).
             bgr: whether the model takes its channels in B, G, R order.
             min_score: if given, the call omits the `anchors` that score below it in every image of the batch.
+            threads: the threads that the call may use on a CPU.
 
         Raises:
             InvalidArgumentError: the model fails on this input.
             DeadlineExceededError: it exceeds the time limit.
             ResourceExhaustedError: it exceeds the memory limit. With `retry_after`, memory is short at the moment.
             InternalError: the process crashed twice.
-            UnavailableError: the GPU failed twice on this batch.
+            UnavailableError: the GPU failed twice on this batch, or other calls have used up its time.
             DeviceLostError: the GPU now also fails on the trial batch.
         """
         if 4 * math.prod(shape) > AREA_BYTES:
             raise ResourceExhaustedError(f"an input of {tuple(shape)} for {self._name}; accepted: at most 1 GiB")
         limit = time.monotonic() + 0.9 * self._config.hang_timeout  # end before the worker suspects a hung device
         request = {"shape": shape, "outputs": outputs, "bgr": bgr, "min_score": min_score, "is_single": self._is_single}
-        attempt = functools.partial(self._attempt, request, fill, table, limit)
+        attempt = functools.partial(self._attempt, request | {"threads": threads}, fill, table, limit)
+        values = math.prod(shape)
+        if not self._fits(self._child, threads, values):
+            self._width = max(self._width, min(threads, self._threads // self.max_lanes))
         try:
             try:
-                with self._reserve_channel(limit, is_exclusive=self._is_serial) as index:
-                    return attempt(index)
-            except _LostError as lost:
-                if lost.cause == "timeout":
+                return self._shared_or_alone(attempt)
+            except LostError as lost:
+                is_slow = lost.cause == "timeout" and self._suspect_seconds(values) > self._config.onnx_timeout
+                is_large = lost.cause == "memory" and threads > lost.width
+                if lost.width in (0, self._threads) or not (is_slow or is_large):
                     raise
-                is_too_large = lost.cause == "memory" and not lost.is_transient
-            with self._reserve_channel(limit, is_exclusive=True) as index:
-                results = attempt(index)
-            self._is_serial |= is_too_large
-            return results
-        except _LostError as lost:
+            return attempt(is_exclusive=True, widens_to=threads if is_large else 1)
+        except LostError as lost:
             raise self._error(lost, "running") from None
+        except TimeoutError:
+            raise UnavailableError(f"{self._name} was busy with other items until --hang-timeout") from None
 
-    @contextlib.contextmanager
-    def _reserve_channel(self, limit: float, *, is_exclusive: bool) -> Iterator[int]:
-        """Reserve a free channel and yield its index. With `is_exclusive`, wait until no other call is active."""
-
-        def is_due() -> bool:
-            return len(self._free) == _CHANNELS if is_exclusive else bool(self._free) and not self._exclusive
-
-        taken: list[int] = []
+    def _shared_or_alone(self, attempt: Callable[..., list[Tensor]]) -> list[Tensor]:
         try:
-            with self._turns:
-                self._exclusive += is_exclusive
-                if not self._turns.wait_for(is_due, limit - time.monotonic()):
-                    raise _LostError("timeout")
-                taken.append(self._free.pop())
-            yield taken[0]
-        finally:
-            with self._turns:
-                self._exclusive -= is_exclusive
-                self._free += taken
-                self._turns.notify_all()
+            return attempt(is_exclusive=self._child.width != self._width)
+        except LostError as lost:
+            if lost.cause == "timeout":
+                raise
+            too_large = self._admission.peak if lost.cause == "memory" else 0
+        results = attempt(is_exclusive=True)
+        if too_large:
+            self._admission.back_off(too_large)
+        return results
+
+    def _fits(self, child: Child, threads: int, values: int) -> bool:
+        """Return whether a process has the memory for an engine with so many threads. The kernels need none."""
+        if threads <= child.width or self.kernels.is_used:
+            return True
+        return child.free_bytes() > self._copy_bytes + child.used_bytes * values / max(self._admission.peak, values, 1)
+
+    def _suspect_seconds(self, values: int) -> float:
+        """Return the time after which a call probably hangs."""
+        return _SUSPECT_FACTOR * self._slowest * values or math.inf
 
     def _attempt(
-        self, request: dict[str, Any], fill: Callable[[Tensor], object], table: Tensor | None, limit: float, index: int
+        self,
+        request: dict[str, Any],
+        fill: Callable[[Tensor], object],
+        table: Tensor | None,
+        limit: float,
+        *,
+        is_exclusive: bool,
+        widens_to: int = 0,
     ) -> list[Tensor]:
-        child, shape = self._running_child(limit), request["shape"]
-        channel, values = child.channels[index], math.prod(shape)
+        """Run a call when it is admitted. Raises LostError, or TimeoutError if it has waited for too long.
+
+        With `widens_to`, the call gets all threads. If it succeeds, later calls get at least that many, and enough to
+        finish in half of the time limit.
+        """
+        values, threads = math.prod(request["shape"]), min(request["threads"], self._threads)
+        # A call that started later could time out through no fault of its own.
+        latest = limit - min(self._config.onnx_timeout, self._config.hang_timeout / 2)
+        with self._admission.turn(values, latest, is_exclusive=is_exclusive, is_next=bool(widens_to)) as index:
+            width = self._threads if widens_to else self._width
+            if is_exclusive and self._child.width != width:
+                self._child.kill()
+            child = self._running_child(limit, width)
+            threads = max(threads, child.width) if self._fits(child, threads, values) else child.width
+            outputs = self._call(child, index, request | {"threads": threads}, fill, table, limit)
+            if widens_to:
+                needed = math.ceil(2 * self.cpu_seconds / self._config.onnx_timeout)
+                self._width = min(max(self._width, widens_to, needed), self._threads)
+            if not self._gpu_bytes:
+                self._admission.measure(child.used_bytes, child.free_bytes())
+            return outputs
+
+    def _call(
+        self,
+        child: Child,
+        index: int,
+        request: dict[str, Any],
+        fill: Callable[[Tensor], object],
+        table: Tensor | None,
+        limit: float,
+    ) -> list[Tensor]:
+        channel, values = child.channels[index], math.prod(shape := request["shape"])
         is_channels_last = self.kernels.is_used or self.is_openvino  # which saves them a transposition
         dtype = "float32" if is_channels_last else child.dtype
         if table is not None and child.is_on_gpu:
@@ -427,13 +362,14 @@ class ModelProcess:
             channel.view(shape, dtype).copy_(floats)
         began, timeout = time.monotonic(), self._config.onnx_timeout
         if began < self._suspect_until:
-            timeout = min(timeout, max(_SUSPECT_SECONDS, _SUSPECT_FACTOR * self._slowest * values))
+            timeout = min(timeout, max(_SUSPECT_SECONDS, self._suspect_seconds(values)))
         with contextlib.suppress(OSError):  # if the process has ended, `answer` reports it
             input_format = {"is_bytes": table is not None, "is_channels_last": is_channels_last, "dtype": dtype}
             channel.end.send(json.dumps(request | input_format).encode())
         try:
             answer = child.answer(channel, min(began + timeout, limit))
-        except _LostError as lost:
+        except LostError as lost:
+            lost.width = child.width
             if lost.cause == "timeout":
                 self._suspect_until = time.monotonic() + _SUSPECT_TIMEOUTS * self._config.onnx_timeout
             self._lose(child, lost.cause)
@@ -442,7 +378,7 @@ class ModelProcess:
             raise self._gpu_shortage(answer, "running") or InvalidArgumentError(
                 f"{self._name} fails on an input of {tuple(shape)}: {answer['error']!r}", MODEL_OUTPUT
             )
-        self._slowest = max(self._slowest, (time.monotonic() - began) / values)
+        self._slowest = max(self._slowest, max(time.monotonic() - began, answer["seconds"]) / values)
         self._most_values = max(self._most_values, values)
         self._last_call.seconds = answer["seconds"]
         if answer["kernels"]:
@@ -450,46 +386,58 @@ class ModelProcess:
         views = [channel.view(*output) for output in answer["outputs"]]
         return [self._buffers.copy_of(each) if self._gpu_bytes else each.to(torch.float32, copy=True) for each in views]
 
-    def _running_child(self, limit: float) -> _Child:
+    def _first_child(self) -> Child:
+        """Start a process. OpenVINO takes the memory of all its lanes at once, so it gets fewer until they fit."""
+        while True:
+            try:
+                return self._start(math.inf, self._width)
+            except LostError as lost:
+                has_streams = self.is_openvino or self._settings["is_fast"]
+                if lost.cause == "timeout" or not has_streams or self._width == self._threads:
+                    raise
+                self._width = min(2 * self._width, self._threads)
+
+    def _running_child(self, limit: float, width: int) -> Child:
         with self._starting:
             if not self._child.is_running:
                 self._lose(self._child, "crash")
                 try:
-                    self._child = self._start(limit)
-                except _LostError as lost:
+                    self._child = self._start(limit, width)
+                    self._admission.reset_peak()
+                except LostError as lost:
                     if lost.cause == "device" and self._child.is_on_gpu and self._settings["trial"]:
                         raise DeviceLostError(str(lost)) from None  # the trial batch succeeded on this GPU before
                     raise
             return self._child
 
-    def _start(self, limit: float) -> _Child:
+    def _start(self, limit: float, width: int) -> Child:
         """Start a process. On a GPU, retry once after a crash or CUDA error, and back off after repeated failures."""
         if self._file.closed:
             raise UnavailableError(f"{self._name} was unloaded")
         if not self._gpu_bytes:
-            return self._started(limit)
+            return self._started(limit, width)
         if (wait := _pauses.get(self._name, 0.0) - time.monotonic()) > 0:
             raise UnavailableError(f"the GPU could not start {self._name}; the next try is in {wait:.1f} s")
         try:
             try:
-                child = self._started(limit)
-            except _LostError as lost:
+                child = self._started(limit, width)
+            except LostError as lost:
                 if lost.cause not in ("crash", "device"):
                     raise
-                child = self._started(limit)
-        except (_LostError, ResourceExhaustedError):
+                child = self._started(limit, width)
+        except (LostError, ResourceExhaustedError):
             # No backoff after the first failure, because the worker frees memory and retries immediately.
             _pauses[self._name] = time.monotonic() + _PAUSE_SECONDS * (self._name in _pauses)
             raise
         _pauses.pop(self._name, None)
         return child
 
-    def _started(self, limit: float) -> _Child:
-        child = _Child(self._settings | {"measures": not self._activation_bytes})
+    def _started(self, limit: float, width: int) -> Child:
+        child = Child(self._settings | {"measures": not self._activation_bytes, "width": width}, self._channels)
         try:
             deadline = min(time.monotonic() + self._load_seconds, limit)
             answer = child.answer(child.channels[0], deadline, self._is_cancelled)
-        except _LostError as lost:
+        except LostError as lost:
             self._lose(child, lost.cause)
             raise
         if "error" in answer:
@@ -505,6 +453,7 @@ class ModelProcess:
         self.cpu_operators = answer["cpu_operators"]
         self.fallback, self.has_cuda = answer["fallback"], answer["has_cuda"]
         child.dtype, child.is_on_gpu = answer["dtype"], self.is_on_gpu
+        child.loaded_bytes = child.memory_bytes
         if "activation_bytes" in answer:
             self._activation_bytes = max(answer["activation_bytes"], 1) / self._most_values
         return child
@@ -519,12 +468,12 @@ class ModelProcess:
             )
         return None
 
-    def _lose(self, child: _Child, cause: _Cause) -> None:
+    def _lose(self, child: Child, cause: Cause) -> None:
         if child.kill():  # true only for the first call that notices the loss
             FAILURES[cause] += 1
             _log.warning("the process of %s has ended (%s); the next run starts a new one", self._name, cause)
 
-    def _error(self, lost: _LostError, action: str) -> ZoofleetError:
+    def _error(self, lost: LostError, action: str) -> ZoofleetError:
         if lost.cause == "timeout":
             return DeadlineExceededError(
                 f"{action} {self._name} timed out; the limit is {self._config.onnx_timeout:g} s (worker setting "

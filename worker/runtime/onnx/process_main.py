@@ -8,6 +8,7 @@ normalization table.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import json
 import math
 import mmap
@@ -16,6 +17,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -52,6 +54,9 @@ AREA_BYTES: Final = 1024**3
 MESSAGE_BYTES: Final = 64 * 1024
 TABLE_BYTES: Final = 3 * 256 * 4
 
+_CHANNEL_STACK_BYTES: Final = 8 << 20
+_POOL_STACK_BYTES: Final = 1 << 20
+
 _ALIGNMENT: Final = 64
 _MAX_INTEGER: Final = 2**24
 
@@ -66,13 +71,19 @@ def _open(settings: dict[str, Any], report: dict[str, Any]) -> Session:
     import onnxruntime  # not at the top, since the worker imports this module with telemetry still on
 
     report |= {"version": onnxruntime.__version__, "has_cuda": CUDA in onnxruntime.get_available_providers()}
-    size, threads = os.fstat(settings["file"]).st_size, settings["threads"]
+    size, width = os.fstat(settings["file"]).st_size, settings["width"]
+    lanes = settings["threads"] // width
+    threads = settings["threads"] - lanes + 1  # concurrent runs share ONNX Runtime's pool, and each brings one thread
     read_graph = partial(os.pread, settings["file"], size - settings["offset"], settings["offset"])
-    graph = read_graph()
     if settings["is_openvino"]:
         from zoofleet.worker.runtime.onnx.openvino_float32 import OpenVinoFloat32Session
 
-        return OpenVinoFloat32Session(graph, threads, settings["trial"][2:], is_detector=settings["is_detector"])
+        return OpenVinoFloat32Session(
+            read_graph, width, settings["trial"][2:], streams=lanes, is_detector=settings["is_detector"]
+        )
+    if _uses_openvino(settings):
+        return OpenVinoSession(read_graph, width, lanes)
+    graph = read_graph()
     if settings["gpu"] is None and settings["kernels"] and graph.count(_CONV_NODE) >= _MIN_CONVOLUTIONS:
         from zoofleet.worker.runtime.onnx.kernels.session import KernelSession
 
@@ -83,7 +94,7 @@ def _open(settings: dict[str, Any], report: dict[str, Any]) -> Session:
             if (rewritten := keep_first_token(graph)) is not graph:
                 return FirstTokenSession(rewritten, read_graph, threads)
     if settings["gpu"] is None:
-        return (OpenVinoSession if settings["is_fast"] else CpuSession)(graph, threads)
+        return CpuSession(graph, threads, read_graph)
     if not report["has_cuda"]:
         report["fallback"] = "this ONNX Runtime has no CUDA provider; install the extra `gpu`"
         return CpuSession(graph, threads)
@@ -114,6 +125,20 @@ def _open(settings: dict[str, Any], report: dict[str, Any]) -> Session:
     return session
 
 
+def _uses_openvino(settings: dict[str, Any]) -> bool:
+    return bool(settings["is_openvino"] or (settings["is_fast"] and settings["gpu"] is None))
+
+
+def _shrink_pool_stacks() -> None:
+    """Give later threads small stacks, except Python's. Each wide session has a pool, which the memory limit counts."""
+    threading.stack_size(_CHANNEL_STACK_BYTES)
+    with contextlib.suppress(OSError, AttributeError):  # it needs glibc
+        libc, attributes = ctypes.CDLL(None), (ctypes.c_long * 16)()
+        libc.pthread_attr_init(attributes)
+        libc.pthread_attr_setstacksize(attributes, ctypes.c_size_t(_POOL_STACK_BYTES))
+        libc.pthread_setattr_default_np(attributes)
+
+
 def _anchors_of(settings: dict[str, Any]) -> Anchors | None:
     return Anchors(*settings["anchors"]) if settings["anchors"] else None
 
@@ -131,11 +156,13 @@ def _can_run(session: CpuSession, images: np.ndarray) -> bool:
 
 
 def _run_on_cpu(session: Session, images: np.ndarray, request: dict[str, Any], anchors: Anchors | None) -> list[Any]:
-    names, min_score = request["outputs"], request["min_score"]
+    names, min_score, threads = request["outputs"], request["min_score"], request["threads"]
     if anchors is None or min_score is None:
-        return session.run(images, names)
+        return session.run(images, names, threads)
     outputs = (
-        session.run_above(images, names, min_score) if hasattr(session, "run_above") else session.run(images, names)
+        session.run_above(images, names, min_score, threads)
+        if hasattr(session, "run_above")
+        else session.run(images, names, threads)
     )
     return [
         candidates(output, anchors.classes, min_score) if name == anchors.name else output
@@ -143,8 +170,10 @@ def _run_on_cpu(session: Session, images: np.ndarray, request: dict[str, Any], a
     ]
 
 
-def _run(session: Session, area: mmap.mmap, request: dict[str, Any], anchors: Anchors | None) -> dict[str, Any]:
-    (count, _, height, width), began = request["shape"], session.clock()
+def _run(session: Session, area: memoryview, request: dict[str, Any], settings: dict[str, Any]) -> dict[str, Any]:
+    (count, _, height, width), anchors = request["shape"], _anchors_of(settings)
+    clock = time.thread_time if request["threads"] == 1 and not _uses_openvino(settings) else time.process_time
+    began, cpu_began = time.perf_counter(), clock()
     images, table = np.ndarray(request["shape"], request["dtype"], area), None
     if request["is_channels_last"]:
         images = images.reshape(count, height, width, 3).transpose(0, 3, 1, 2)
@@ -156,12 +185,14 @@ def _run(session: Session, area: mmap.mmap, request: dict[str, Any], anchors: An
     else:
         batches = np.split(images, count) if request["is_single"] else [images]
         runs = [_run_on_cpu(session, batch, request, anchors) for batch in batches]
-    seconds = session.clock() - began
+    seconds = time.perf_counter() - began
+    if settings["gpu"] is None:  # the process's time includes concurrent calls
+        seconds = min(clock() - cpu_began, seconds * request["threads"])
     outputs = list(zip(request["outputs"], zip(*runs, strict=True), strict=True))
     return {"outputs": _write(outputs, area), "seconds": seconds, "kernels": getattr(session, "report", None)}
 
 
-def _write(outputs: Sequence[tuple[str, Sequence[Any]]], area: mmap.mmap) -> list[tuple[tuple[int, ...], str, int]]:
+def _write(outputs: Sequence[tuple[str, Sequence[Any]]], area: memoryview) -> list[tuple[tuple[int, ...], str, int]]:
     """Join the parts of each named output in the shared memory. Return each output's shape, type and byte offset."""
     if not all(isinstance(part, np.ndarray) and part.dtype.kind in "biuf" for _, parts in outputs for part in parts):
         raise TypeError("an output is not a tensor of numbers")
@@ -186,11 +217,11 @@ def _failure(error: Exception, *, is_on_gpu: bool) -> dict[str, Any]:
     return {"error": str(error)[:1000], "cause": cause_of(error, is_on_gpu=is_on_gpu)}
 
 
-def _serve(session: Session, anchors: Anchors | None, channel: socket.socket, area: mmap.mmap) -> None:
+def _serve(session: Session, settings: dict[str, Any], channel: socket.socket, area: memoryview) -> None:
     with contextlib.suppress(OSError):
         while request := channel.recv(MESSAGE_BYTES):
             try:
-                answer = _run(session, area, json.loads(request), anchors)
+                answer = _run(session, area, json.loads(request), settings)
             except Exception as error:  # noqa: BLE001 - the worker reports it
                 answer = _failure(error, is_on_gpu=isinstance(session, CudaSession))
             channel.send(json.dumps(answer).encode())
@@ -199,7 +230,13 @@ def _serve(session: Session, anchors: Anchors | None, channel: socket.socket, ar
 def _main() -> None:
     settings = json.loads(sys.argv[1])
     signal.alarm(math.ceil(settings["timeout"]) + 1)  # SIGALRM kills a hung load, even if the worker is gone
-    channels = [(socket.socket(fileno=end), mmap.mmap(area, AREA_BYTES)) for end, area in settings["channels"]]
+    areas = memoryview(mmap.mmap(settings["areas"], 0))
+    channels = [
+        (socket.socket(fileno=end), areas[index * AREA_BYTES :][:AREA_BYTES])
+        for index, end in enumerate(settings["channels"])
+    ]
+    if settings["gpu"] is None and not _uses_openvino(settings):
+        _shrink_pool_stacks()
     report: dict[str, Any] = {"fallback": "", "cpu_operators": ""}
     try:
         session = _open(settings, report)
@@ -208,7 +245,7 @@ def _main() -> None:
         return
     signal.alarm(0)
     for channel in channels:
-        threading.Thread(target=_serve, args=(session, _anchors_of(settings), *channel), daemon=True).start()
+        threading.Thread(target=_serve, args=(session, settings, *channel), daemon=True).start()
     channels[0][0].send(json.dumps(report | {"dtype": session.dtype}).encode())
     os.read(0, 1)  # returns when the worker has died
     os._exit(0)  # do not wait for the threads, because a call may hang

@@ -10,12 +10,13 @@ import re
 import tempfile
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from zoofleet.worker.runtime.device.openvino_cpu import CompiledGraph
+from zoofleet.worker.runtime.device.widths import ByWidth
 from zoofleet.worker.runtime.onnx.gpu_graph import CANDIDATES, PREFIX, Anchors, extended
 from zoofleet.worker.runtime.onnx.gpu_placement import cpu_operators
 
@@ -24,9 +25,11 @@ __all__ = [
     "VALIDATED_CALLS",
     "CpuSession",
     "CudaSession",
+    "Engines",
     "KernelReport",
     "OpenVinoSession",
     "cause_of",
+    "compiled_graphs",
     "is_unsupported",
     "open_session",
     "simplified",
@@ -112,8 +115,48 @@ def open_session(graph: bytes, threads: int, *providers: Any) -> Any:
     return session
 
 
+class Engines(ByWidth[Any]):
+    """A graph's engines by width. `open_engine` takes a file and its threads. See `CpuSession` for the others."""
+
+    def __init__(
+        self,
+        open_engine: Callable[[bytes, int], Any],
+        graph: bytes,
+        threads: int,
+        read_graph: Callable[[], bytes] | None,
+    ) -> None:
+        unopened = [graph]  # emptied, so that the file does not stay in memory
+        self._is_fixed = read_graph is None or threads > 1
+
+        def open_width(width: int) -> Any:
+            return (
+                open_engine(read_graph(), width) if read_graph and width > 1 else open_engine(unopened.pop(), threads)
+            )
+
+        super().__init__(open_width, len(graph))
+
+    def run(self, threads: int, *arguments: Any) -> list[Any]:
+        """Call `run` on the best engine for a number of threads."""
+        with self.use(1 if self._is_fixed else threads) as engine:
+            return list(engine.run(*arguments))
+
+
+def compiled_graphs(read_graph: Callable[[], bytes], threads: int, streams: int, **options: Any) -> Engines:
+    """Return OpenVINO's engines for `streams` runs of `threads` at once. The options are those of `CompiledGraph`."""
+
+    def compiled(graph: bytes, width: int) -> CompiledGraph:
+        return CompiledGraph(graph, width, streams=streams if width == threads else 1, **options)
+
+    return Engines(compiled, read_graph(), threads, read_graph)
+
+
 class CpuSession:
     """ONNX Runtime on the CPU.
+
+    Args:
+        graph: the ONNX file.
+        threads: the threads that all runs share.
+        read_graph: returns the file again. With it, a session of one thread opens others for wider runs.
 
     Attributes:
         dtype: the type of the graph's input, to which `run` converts other floats.
@@ -122,31 +165,31 @@ class CpuSession:
         has_fixed_batch: whether it takes only one batch size.
     """
 
-    def __init__(self, graph: bytes, threads: int) -> None:
-        self._session = open_session(graph, threads)
-        (self._input,) = self._session.get_inputs()
+    def __init__(self, graph: bytes, threads: int, read_graph: Callable[[], bytes] | None = None) -> None:
+        self._sessions = Engines(open_session, graph, threads, read_graph)
+        (self._input,) = self._sessions.narrow.get_inputs()
         self.dtype = "float16" if self._input.type == "tensor(float16)" else "float32"
         self.clock = time.thread_time if threads == 1 else time.perf_counter
         self.is_gray = self._input.shape[1:2] == [1]
         self.has_fixed_batch = any(isinstance(size, int) for size in self._input.shape[:1])
 
-    def run(self, images: np.ndarray, names: Sequence[str] | None) -> list[Any]:
+    def run(self, images: np.ndarray, names: Sequence[str] | None, threads: int = 1) -> list[Any]:
         """Return the named outputs for images (N, 3, h, w)."""
         images = np.ascontiguousarray(images[:, :1]) if self.is_gray else images
-        return list(self._session.run(names, {self._input.name: images.astype(self.dtype, copy=False)}))
+        return self._sessions.run(threads, names, {self._input.name: images.astype(self.dtype, copy=False)})
 
 
 class OpenVinoSession:
     """OpenVINO in bfloat16, used like `CpuSession`."""
 
-    def __init__(self, graph: bytes, threads: int) -> None:
-        self._graph = CompiledGraph(graph, threads)
-        self.dtype = self._graph.dtype.name
-        self.clock = time.process_time if threads == 1 else time.perf_counter  # OpenVINO uses its own threads
+    def __init__(self, read_graph: Callable[[], bytes], threads: int, streams: int) -> None:
+        self._graphs = compiled_graphs(read_graph, threads, streams)
+        self.dtype = self._graphs.narrow.dtype.name
 
-    def run(self, images: np.ndarray, names: Sequence[str] | None) -> list[Any]:
+    def run(self, images: np.ndarray, names: Sequence[str] | None, threads: int = 1) -> list[Any]:
         """Return the named outputs for images (N, 3, h, w)."""
-        return self._graph.run([np.ascontiguousarray(images[:, :1]) if self._graph.is_gray else images], names)
+        taken = np.ascontiguousarray(images[:, :1]) if self._graphs.narrow.is_gray else images
+        return self._graphs.run(threads, [taken], names)
 
 
 class CudaSession:
@@ -166,7 +209,6 @@ class CudaSession:
     """
 
     dtype = "float32"
-    clock = staticmethod(time.perf_counter)
 
     def __init__(
         self, graph: bytes, threads: int, gpu: int, limit: int, anchors: Anchors | None, *, tf32: bool

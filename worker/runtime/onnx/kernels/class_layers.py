@@ -119,5 +119,5 @@ class ClassLayers:
             if kept.size:
                 steps.append(self._library.bind(weights, kept, parts[-1], activation=Activation.SIGMOID))
             start += height * width
-        self._library.joined(steps)()
+        self._library.joined(steps)(1)
         return np.concatenate(parts, axis=2)[:, 0]

@@ -99,16 +99,14 @@ class Library:
 
     Args:
         path: the library that the worker has loaded.
-        threads: the number of threads per convolution.
     """
 
-    def __init__(self, path: str, threads: int) -> None:
+    def __init__(self, path: str) -> None:
         self._functions = ctypes.CDLL(path)
         for name, (result, arguments) in SIGNATURES.items():
             function = getattr(self._functions, name)
             function.restype, function.argtypes = result, arguments
         self._lanes: int = self._functions.zoofleet_conv_lanes()
-        self._threads = threads
 
     def _params(self, geometry: Geometry, **fields: Any) -> ConvParams:
         return ConvParams(**geometry._asdict(), lanes=self._lanes, **fields)
@@ -185,13 +183,13 @@ class Library:
             layer.positions = positions.ctypes.data
         return Step(kind, layer, (*arrays, positions))
 
-    def joined(self, steps: Sequence[Step]) -> Callable[[], None]:
-        """Return a function that runs some steps in order."""
+    def joined(self, steps: Sequence[Step]) -> Callable[[int], None]:
+        """Return a function that runs some steps in order, on a given number of threads."""
         entries = [_conv_abi.Step(step.kind, ctypes.addressof(step.arguments)) for step in steps]
         arguments = (_conv_abi.Step * len(steps))(*entries)
 
-        def run() -> None:  # refers to `steps`, which keeps their addresses valid
-            _check(self._functions.zoofleet_run_steps(arguments, len(steps), self._threads))
+        def run(threads: int) -> None:  # refers to `steps`, which keeps their addresses valid
+            _check(self._functions.zoofleet_run_steps(arguments, len(steps), threads))
 
         return run
 

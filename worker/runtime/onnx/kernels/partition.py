@@ -6,8 +6,10 @@ Runtime transposes them.
 
 from __future__ import annotations
 
+import math
+import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -21,6 +23,7 @@ from zoofleet.worker.runtime.onnx.kernels.objectness import class_guards, has_ro
 from zoofleet.worker.runtime.onnx.kernels.operators import RESERVED, Convolution, Operator
 from zoofleet.worker.runtime.onnx.kernels.recognition import Recognizer
 from zoofleet.worker.runtime.onnx.kernels.stage import Stage, Workspace
+from zoofleet.worker.runtime.onnx.sessions import Engines, open_session
 
 _LAST: Final = RESERVED + "channels last: "
 """The prefix of the name of an image's channels-last copy."""
@@ -28,14 +31,28 @@ _LAST: Final = RESERVED + "channels last: "
 _MAX_STAGES: Final = 128
 """A graph that changes engines more often would spend its gain on transposing."""
 
+_THREAD_SECONDS: Final = 0.001
+"""A stage of ONNX Runtime gets one thread for this much work. Most stages are too short to repay their own pool."""
+
 
 class _RuntimeStage:
     """Nodes that run in a session of ONNX Runtime."""
 
-    def __init__(self, session: Any) -> None:
+    def __init__(self, graph: bytes, threads: int) -> None:
+        self._sessions = Engines(open_session, graph, threads, lambda: graph)
+        self._seconds = math.inf  # of the shortest run on one thread
+        session = self._sessions.narrow
         self.inputs: list[str] = [each.name for each in session.get_inputs()]
         self.outputs: list[str] = [each.name for each in session.get_outputs()]
         self.session = session
+
+    def run(self, values: Mapping[str, np.ndarray], threads: int) -> list[Any]:
+        threads = 1 if math.isinf(self._seconds) else min(threads, int(self._seconds / _THREAD_SECONDS) or 1)
+        began = time.thread_time()
+        outputs = self._sessions.run(threads, None, {name: values[name] for name in self.inputs})
+        if threads == 1:
+            self._seconds = min(self._seconds, time.thread_time() - began)
+        return outputs
 
 
 class PartitionedGraph:
@@ -44,7 +61,7 @@ class PartitionedGraph:
     Args:
         model: a graph in topological order with one float32 input, and with its constants as initializers.
         library: the kernels.
-        open_session: creates a session of ONNX Runtime for a model's bytes.
+        threads: the threads that all runs share in ONNX Runtime.
         direct_layers: the outputs of the convolutions that must avoid Winograd's method.
 
     Attributes:
@@ -59,7 +76,7 @@ class PartitionedGraph:
         self,
         model: onnx.ModelProto,
         library: Library,
-        open_session: Callable[[bytes], Any],
+        threads: int,
         direct_layers: frozenset[str] = frozenset(),
     ) -> None:
         self.direct_layers = direct_layers
@@ -104,12 +121,12 @@ class PartitionedGraph:
             wanted += [name for name in results if level == last_level and levels.get(name, 1) % 2]
             if wanted:
                 part = self._part(model, nodes.get(level, ()), wanted, levels, types)
-                self._stages.append(_RuntimeStage(session := open_session(part.SerializeToString())))
-                types |= {each.name: _declared(each) for each in session.get_outputs()}
+                self._stages.append(runtime := _RuntimeStage(part.SerializeToString(), threads))
+                types |= {each.name: _declared(each) for each in runtime.session.get_outputs()}
         self._class_layers = ClassLayers(graph, library)
         self._workspace = Workspace()
 
-    def run(self, images: np.ndarray, min_score: float | None = None) -> dict[str, np.ndarray]:
+    def run(self, images: np.ndarray, min_score: float | None = None, threads: int = 1) -> dict[str, np.ndarray]:
         """Return the graph's outputs by name for images (N, C, h, w). `min_score` is as for `restored`.
 
         Raises UnsupportedError, or ONNX Runtime's errors.
@@ -120,10 +137,12 @@ class PartitionedGraph:
         for stage in self._stages:
             if isinstance(stage, Stage):
                 inputs = [values[_LAST + name] for name in stage.inputs]
-                outputs = stage.run(self._workspace, inputs, min_score, lends=[stage] == self._stages[-2:-1])
+                outputs = stage.run(
+                    self._workspace, inputs, min_score, threads=threads, lends=[stage] == self._stages[-2:-1]
+                )
                 values.update(zip((_LAST + name for name in stage.outputs), outputs, strict=True))
             else:
-                outputs = stage.session.run(None, {name: values[name] for name in stage.inputs})
+                outputs = stage.run(values, threads)
                 values.update(zip(stage.outputs, outputs, strict=True))
         return restored({name: values[name] for name in self._results}, self._class_layers, min_score)
 

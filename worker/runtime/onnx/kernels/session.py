@@ -16,7 +16,7 @@ from zoofleet.worker.runtime.onnx.kernels.library import Library, UnsupportedErr
 from zoofleet.worker.runtime.onnx.kernels.objectness import end_at_rows
 from zoofleet.worker.runtime.onnx.kernels.partition import PartitionedGraph
 from zoofleet.worker.runtime.onnx.kernels.yolo_rewrites import keep_channels_last, merge_focus
-from zoofleet.worker.runtime.onnx.sessions import CpuSession, KernelReport, open_session, simplified
+from zoofleet.worker.runtime.onnx.sessions import CpuSession, KernelReport, simplified
 from zoofleet.worker.runtime.onnx.validation import Expected, Reference, expose_compared, is_blank
 from zoofleet.worker.runtime.onnx.widening import widen
 from zoofleet.worker.runtime.onnx.yolo_softmax import expand_softmax
@@ -55,7 +55,7 @@ class KernelSession:
 
     Args:
         read_graph: returns the ONNX file, which is not kept in memory.
-        threads: the number of threads per run.
+        threads: the threads on which the engines are compared, which should be those of a run under load.
         library: the path of the kernels.
 
     Attributes:
@@ -67,8 +67,9 @@ class KernelSession:
 
     def __init__(self, read_graph: Callable[[], bytes], threads: int, library: str) -> None:
         self._read_graph, self._threads = read_graph, threads
-        self._library = Library(library, threads)
+        self._library = Library(library)
         self._lock = threading.Lock()
+        self._searching = threading.Lock()
         self._times: list[tuple[float, float]] = []
         self._largest_error = 0.0
         self._graph: PartitionedGraph | None = None
@@ -84,61 +85,69 @@ class KernelSession:
         self.dtype, self.clock = first.dtype, first.clock
         self._is_gray, self._has_fixed_batch = first.is_gray, first.has_fixed_batch
 
-    def run(self, images: np.ndarray, names: Sequence[str]) -> list[Any]:
+    def run(self, images: np.ndarray, names: Sequence[str], threads: int = 1) -> list[Any]:
         """Return the named outputs for images (N, 3, h, w)."""
-        return self.run_above(images, names, None)
+        return self.run_above(images, names, None, threads)
 
-    def run_above(self, images: np.ndarray, names: Sequence[str], min_score: float | None) -> list[Any]:
+    def run_above(
+        self, images: np.ndarray, names: Sequence[str], min_score: float | None, threads: int = 1
+    ) -> list[Any]:
         """Like `run`, but a YOLO output may lack anchors that score below `min_score`."""
         was_comparing = self._reference is not None
-        outputs = self._run(images, names, min_score)
+        outputs = self._run(images, names, min_score, threads)
         if was_comparing and self._reference is None:
             return_free_memory()  # the weights and activations of the engine that lost
         return outputs
 
-    def _run(self, images: np.ndarray, names: Sequence[str], min_score: float | None) -> list[Any]:
+    def _run(self, images: np.ndarray, names: Sequence[str], min_score: float | None, threads: int) -> list[Any]:
         if (graph := self._graph) is None:
-            return self._plain_session().run(images, names)
+            return self._plain_session().run(images, names, threads)
         taken = (np.ascontiguousarray(images[:, :1]) if self._is_gray else images).astype(np.float32, copy=False)
         try:
             reference = self._reference
             values = (
-                graph.run(taken, min_score)
+                graph.run(taken, min_score, threads)
                 if reference is None
-                else self._validated(graph, reference, taken, min_score)
+                else self._validated(graph, reference, taken, min_score, threads)
             )
             return [values[name] for name in names]
         except Exception as error:  # noqa: BLE001 - the input is at fault if ONNX Runtime fails too
             message = _failure(error)
-        outputs = self._plain_session().run(images, names)
+        outputs = self._plain_session().run(images, names, threads)
         self._give_up(KernelReport(is_used=False, message=message))
         return outputs
 
     def _partitioned(self, model: onnx.ModelProto, direct: frozenset[str] = frozenset()) -> PartitionedGraph:
-        return PartitionedGraph(model, self._library, lambda part: open_session(part, self._threads), direct)
+        return PartitionedGraph(model, self._library, self._threads, direct)
 
     def _validated(
-        self, graph: PartitionedGraph, reference: Reference, images: np.ndarray, min_score: float | None
+        self, graph: PartitionedGraph, reference: Reference, images: np.ndarray, min_score: float | None, threads: int
     ) -> dict[str, np.ndarray]:
         """Run a batch, after comparing the engines on its last images. Raises UnsupportedError if they differ."""
         sample = images if self._has_fixed_batch else images[-_VALIDATED_IMAGES:]
         expected = reference.run(sample)
         is_partial = graph.skips_anchors and min_score is not None
-        complete = graph.run(sample) if is_partial or expected.seconds < _WARM_UP_SECONDS else None
+        complete = graph.run(sample, None, self._threads) if is_partial or expected.seconds < _WARM_UP_SECONDS else None
         start = self.clock()
-        values = graph.run(sample, min_score)
+        values = graph.run(sample, min_score, self._threads)
         times = (self.clock() - start) / len(sample), expected.seconds / len(sample)
         error, name = expected.largest_error(complete or values)
         if error > 1:
-            if (safer := self._with_less_winograd(graph, sample, expected)) is None:
-                raise UnsupportedError(f"{name!r:.80} differs from ONNX Runtime's by {error:.3g} times the tolerance")
-            with self._lock:  # the new graph is compared from the start
+            with self._searching:  # each search holds several copies of the weights
                 if self._graph is graph:
-                    self._graph, self._reference, self._times, self._largest_error = safer, reference, [], 0.0
-            return safer.run(images)
+                    if (safer := self._with_less_winograd(graph, sample, expected)) is not None:
+                        with self._lock:  # the new graph is compared from the start
+                            if self._graph is graph:
+                                self._graph, self._reference = safer, reference
+                                self._times, self._largest_error = [], 0.0
+                        return safer.run(images, None, threads)
+                    self._graph = None  # so that waiting calls do not search again
+            if (other := self._graph) is None:
+                raise UnsupportedError(f"{name!r:.80} differs from ONNX Runtime's by {error:.3g} times the tolerance")
+            return self._validated(other, reference, images, min_score, threads)
         if not is_blank(sample):
             self._count(graph, times, error)
-        return values if len(sample) == len(images) else graph.run(images, min_score)
+        return values if len(sample) == len(images) else graph.run(images, min_score, threads)
 
     def _with_less_winograd(
         self, graph: PartitionedGraph, sample: np.ndarray, expected: Expected
@@ -153,7 +162,7 @@ class KernelSession:
 
         def tried(first: int, end: int, limit: float) -> PartitionedGraph | None:
             other = self._partitioned(model, graph.direct_layers.union(layers[first:end]))
-            return other if expected.largest_error(other.run(sample))[0] <= limit else None
+            return other if expected.largest_error(other.run(sample, None, self._threads))[0] <= limit else None
 
         first, end = 0, len(layers)
         if (best := tried(first, end, 1)) is None:
@@ -193,7 +202,7 @@ class KernelSession:
     def _plain_session(self) -> CpuSession:
         with self._lock:
             if self._plain is None:
-                self._plain = CpuSession(self._read_graph(), self._threads)
+                self._plain = CpuSession(self._read_graph(), self._threads, self._read_graph)
             return self._plain
 
 

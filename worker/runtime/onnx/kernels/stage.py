@@ -27,7 +27,7 @@ from zoofleet.worker.runtime.onnx.kernels.library import (
 )
 from zoofleet.worker.runtime.onnx.kernels.operators import Concat, Operator, Size, Slice, output_size
 
-_Call: TypeAlias = Callable[[], object]
+_Call: TypeAlias = Callable[[int], object]
 
 _GROUP_FLOATS: Final = 2 * 1024 * 1024
 """Images of a batch run together while their buffers need at most this many floats, so that they stay in the cache."""
@@ -111,7 +111,13 @@ class Stage:
         self._allocations: dict[tuple[Size, ...], tuple[dict[str, Size], dict[str, int], int]] = {}
 
     def run(
-        self, workspace: Workspace, inputs: Sequence[np.ndarray], min_score: float | None, *, lends: bool = False
+        self,
+        workspace: Workspace,
+        inputs: Sequence[np.ndarray],
+        min_score: float | None,
+        *,
+        threads: int = 1,
+        lends: bool = False,
     ) -> list[np.ndarray]:
         """Return the contiguous outputs for inputs with any strides. All are float32 (N, H, W, C).
 
@@ -130,18 +136,25 @@ class Stage:
         if lends and 0 < count <= step:
             program = self._program(workspace, input_sizes, count)
             views = [program.arrays[name] for name in self.outputs]
-            self._run_group(program, inputs, views, min_score)
+            self._run_group(program, inputs, views, min_score, threads)
             return list(map(np.ascontiguousarray, views))
         shapes = [(count, *sizes[name], self._channels[name]) for name in self.outputs]
         outputs = [aligned_floats(math.prod(shape)).reshape(shape) for shape in shapes]
         for first in range(0, count, step):
             group = slice(first, min(first + step, count))
             program = self._program(workspace, input_sizes, group.stop - first)
-            self._run_group(program, [each[group] for each in inputs], [each[group] for each in outputs], min_score)
+            self._run_group(
+                program, [each[group] for each in inputs], [each[group] for each in outputs], min_score, threads
+            )
         return outputs
 
     def _run_group(
-        self, program: _Program, inputs: Sequence[np.ndarray], outputs: Sequence[np.ndarray], min_score: float | None
+        self,
+        program: _Program,
+        inputs: Sequence[np.ndarray],
+        outputs: Sequence[np.ndarray],
+        min_score: float | None,
+        threads: int,
     ) -> None:
         """Compute `outputs`. All arrays have the shapes of the program's own."""
         arrays = program.arrays
@@ -151,7 +164,7 @@ class Stage:
         copied = [pair for pair in zip(self.outputs, outputs, strict=True) if not program.use(*pair)]
         for guard, call in program.calls:
             if not (guard and min_score and arrays[guard].max() < min_score):
-                call()
+                call(threads)
         for name, array in copied:
             if array is not arrays[name]:
                 array[...] = arrays[name]

@@ -95,6 +95,12 @@ def test_items_and_results_above_a_message_travel_in_parts(client: Client, serve
     assert size(result) == 9 << 20
 
 
+def test_an_announced_window_is_used_and_ids_may_still_repeat_beyond_64(client: Client, server: Server) -> None:
+    server.flaky.window = 256
+    items = [Item(bytes(number + 1), str(number % 110)) for number in range(400)]
+    assert list(map(size, client.stream(TASK, items))) == list(range(1, 401))
+
+
 def test_items_are_read_no_further_than_64_ahead(client: Client) -> None:
     read = itertools.count()
 

@@ -3,10 +3,11 @@
 import os
 import signal
 import subprocess
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import islice
 from unittest.mock import Mock
 
+import grpc
 import numpy as np
 import psutil
 import pytest
@@ -15,9 +16,13 @@ from tests.support.forked import PYTHON
 from tests.support.waiting import block_until
 
 from zoofleet import Item, Output, local_cluster, read_output
-from zoofleet._local import owning_client
+from zoofleet._local import owning_client, up
+from zoofleet._local.temporary import TemporaryCluster
+from zoofleet._serving import host_memory
+from zoofleet._wire.limits import WINDOW_KEY
 from zoofleet.adapters import Predictor
 from zoofleet.errors import IncompleteWarning
+from zoofleet.v1 import fleet_pb2, fleet_pb2_grpc, vision_pb2, vision_pb2_grpc
 
 OPENS_IN_A_THREAD = """
 import numpy as np
@@ -140,3 +145,42 @@ def test_an_interrupt_saves_finished_results(data_dir, monkeypatch):
         raise KeyboardInterrupt
     with pytest.warns(IncompleteWarning, match="cancelled"):
         assert seen <= {row["item"] for row in read_output(data_dir / "t").to_pylist() if not row["error"]}
+
+
+@pytest.mark.parametrize(
+    ("cores", "gibibytes", "given", "variable", "count"),
+    [
+        (12, 256, {}, "", 1),
+        (16, 256, {}, "", 2),
+        (64, 256, {"device": "cpu"}, "", 6),
+        (64, 30, {}, "", 2),
+        (64, 4, {}, "", 1),
+        (64, 256, {"workers": 3}, "", 3),
+        (64, 256, {"threads": 32}, "", 1),
+        (64, 256, {"device": "cuda:0"}, "", 1),
+        (64, 256, {}, "ZOOFLEET_MEMORY_BUDGET_BYTES", 1),
+        (64, 256, {}, "ZOOFLEET_DEVICE_SHARERS", 1),
+    ],
+)
+async def test_a_large_cpu_gets_several_workers(monkeypatch, data_dir, cores, gibibytes, given, variable, count):
+    monkeypatch.setattr(up, "available_cores", lambda: cores)
+    monkeypatch.setattr(host_memory, "host_memory", lambda: (0, gibibytes << 30))
+    monkeypatch.setenv("PATH", "")  # hides any GPU
+    if variable:
+        monkeypatch.setenv(variable, "1")
+    devices, _ = await up._devices(Mock(), up.UpConfig(port=0, data_dir=data_dir, **given))
+    assert devices == [given.get("device", "cpu")] * count
+
+
+@pytest.mark.slow
+def test_the_variable_for_threads_sets_the_lanes_and_the_window_of_streams(monkeypatch):
+    monkeypatch.setenv("ZOOFLEET_THREADS", "16")
+    with closing(TemporaryCluster()) as cluster, grpc.insecure_channel(address := cluster.wait_ready()) as channel:
+        (worker,) = fleet_pb2_grpc.FleetStub(channel).ListWorkers(fleet_pb2.ListWorkersRequest()).workers
+        assert worker.lanes == 16
+        for target in (address, worker.address):
+            with grpc.insecure_channel(target) as direct:
+                request = vision_pb2.ClassifyRequest(task={"model": "squeezenet1_1@random"})
+                call = vision_pb2_grpc.VisionStub(direct).Classify(iter([request]))
+                assert not list(call)
+                assert dict(call.initial_metadata())[WINDOW_KEY] == "128"

@@ -118,7 +118,7 @@ def up(
         ),
     ] = None,
     workers: Annotated[
-        int | None, typer.Option(min=1, help="Number of workers. Default: one per GPU, or one without GPUs.")
+        int | None, typer.Option(min=1, help="Number of workers. Default: one per GPU, or up to one per 12 CPU cores.")
     ] = None,
     device: Annotated[
         str | None,

@@ -49,6 +49,7 @@ class Cluster:
     Attributes:
         added_models: the models that `add_models` has added, by the file, folder or URI that the user wrote.
         new_models: the keys of `added_models` whose files the cluster did not have before.
+        divides_cpu: whether a temporary cluster may start several CPU workers. Set it before the first use.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class Cluster:
         self.tenant = tenant
         self.added_models: dict[str, CustomWeights] = {}
         self.new_models: set[str] = set()
+        self.divides_cpu = True
         self._address = address or (DEFAULT_ADDRESS if any(map(os.environ.get, _OF_A_CLUSTER)) else "")
         self._client = client
         self._pool = pool
@@ -191,7 +193,8 @@ class Cluster:
         from zoofleet._local.temporary import TemporaryCluster
 
         if self._temporary is None:
-            self._temporary = TemporaryCluster(self._run.continues) if self._run else TemporaryCluster()
+            continues = self._run.continues if self._run else lambda _: False
+            self._temporary = TemporaryCluster(continues, divides_cpu=self.divides_cpu)
         return self._temporary
 
     def _find_or_start(self, *, for_listing: bool) -> str:

@@ -77,16 +77,18 @@ class TemporaryCluster:
 
     Args:
         continues: given the label of an earlier cluster whose jobs were kept, returns whether to resume those jobs.
+        divides_cpu: whether a large CPU gets several workers.
 
     Raises:
         FailedPreconditionError: this installation cannot run a cluster, or the data directory is unusable.
     """
 
-    def __init__(self, continues: Callable[[str], bool] = lambda _: False) -> None:
+    def __init__(self, continues: Callable[[str], bool] = lambda _: False, *, divides_cpu: bool = True) -> None:
         check_installed()
         forks.require_grpc()
         from zoofleet._local.data_dir import default_data_dir
 
+        self._divides_cpu = divides_cpu
         self._shared = default_data_dir()
         self._up: Future[subprocess.Popen[bytes]] = Future()
         # Use only callbacks, not generator context managers, which a forked child would finalize when it exits.
@@ -134,7 +136,7 @@ class TemporaryCluster:
         if not self._up.set_running_or_notify_cancel():
             return
         try:
-            self._up.set_result(_start_up(self._folder, self._shared, lock))
+            self._up.set_result(_start_up(self._folder, self._shared, lock, divides_cpu=self._divides_cpu))
         except Exception as error:  # noqa: BLE001 - the constructor raises it
             self._up.set_exception(error)
         else:
@@ -149,11 +151,13 @@ class TemporaryCluster:
             (self._folder / _LOG).replace(self._shared / _LOG)
 
 
-def _start_up(folder: Path, shared: Path, lock: int) -> subprocess.Popen[bytes]:
+def _start_up(folder: Path, shared: Path, lock: int, *, divides_cpu: bool) -> subprocess.Popen[bytes]:
     environment = {name: value for name, value in os.environ.items() if name not in _IGNORED_VARIABLES} | _NO_DRAINING
     environment["ZOOFLEET_SHARED_DATA_DIR"] = str(shared)
     environment["ZOOFLEET_SHARED_BLOB_URI"] = os.environ.get("ZOOFLEET_BLOB_URI") or str(shared / "blobs")
     environment.setdefault("ZOOFLEET_TABLE_COMMIT_INTERVAL", "10")
+    if not divides_cpu:
+        environment.setdefault("ZOOFLEET_DEVICE_SHARERS", "1")
     environment["ZOOFLEET_FRAME_JOURNALS"] = str(folder / "frames")
     environment["PYTHONPATH"] = _launcher.import_path()
     with (folder / _LOG).open("wb") as log:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import re
 import shutil
@@ -47,6 +48,18 @@ __all__ = ["UpConfig", "security_warnings", "up"]
 
 _AFTER_GRACE: Final = 10.0
 """Seconds after the end of a program's shutdown grace period at which it is killed."""
+
+_WORKER_CORES: Final = 12
+"""Maximum cores per CPU worker by default. With more, its GIL limits small models (`scripts/bench gil`)."""
+
+_WORKER_BYTES: Final = 12 << 30
+"""Minimum free memory for each of several CPU workers, so that its budget holds even an ONNX model of 2 GiB."""
+
+_FOR_ONE_WORKER: Final = tuple(
+    WorkerConfig.describe(name).variable
+    for name in ("memory_budget_bytes", "onnx_memory_bytes", "device_sharers", "decode_threads", "metrics_address")
+)
+"""Variables that give a worker a part of the machine. Further workers would each take the same part again."""
 
 _COLORS: Final = ("cyan", "green", "magenta", "blue", "yellow")
 
@@ -93,7 +106,7 @@ class UpConfig:
         http_port: like `port`, for the HTTP API; None serves none.
         data_dir: the directory in which Redis and the blob store keep their data, used by one `up` at a time.
         redis_url: the URL of an existing Redis; None to start one.
-        workers: the number of workers, 1 or more; None for one worker for each device.
+        workers: the number of workers, 1 or more; None for one per GPU, or as many as the CPU needs.
         device: the device of all workers; None for every CUDA device, or the CPU if there is none.
         threads: the CPU threads of each worker's forward pass, 1 or more; None to divide the cores among the workers.
         server_module: the module that is run with the arguments of `zoofleet scheduler` and `zoofleet worker`.
@@ -200,6 +213,8 @@ def _status_port(port: int | None, stack: ExitStack) -> int:
 
 async def _devices(console: Console, config: UpConfig) -> tuple[list[str], list[str]]:
     """Return the device of each worker, and the unusable GPUs with their reasons."""
+    if config.device == "cpu":
+        return ["cpu"] * _cpu_workers(config), []
     if config.device is not None:
         return [config.device] * (config.workers or 1), []
     gpus, unused = [], []
@@ -209,8 +224,19 @@ async def _devices(console: Console, config: UpConfig) -> tuple[list[str], list[
         else:
             say(console, f"Not using cuda:{index}: {problem}")
             unused.append(f"cuda:{index}: {problem}")
-    devices = gpus or ["cpu"]
+    devices = gpus or ["cpu"] * _cpu_workers(config)
     return [devices[i % len(devices)] for i in range(config.workers or len(devices))], unused
+
+
+def _cpu_workers(config: UpConfig) -> int:
+    """Return the number of CPU workers: by default, enough that no GIL limits them, as far as memory allows."""
+    wanted = math.ceil(available_cores() / _WORKER_CORES)
+    if config.workers or config.threads or wanted == 1 or any(map(os.environ.get, _FOR_ONE_WORKER)):
+        return config.workers or 1
+    from zoofleet._serving.host_memory import host_memory  # imported late, because psutil delays the start
+
+    used, total = host_memory()
+    return max(min(wanted, (total - used) // _WORKER_BYTES), 1)
 
 
 async def _probe_gpus() -> list[str | None]:

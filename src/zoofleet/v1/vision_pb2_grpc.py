@@ -37,6 +37,7 @@ class VisionStub(object):
     deleted. Open a new stream to follow the name.
 
     The server may stop reading until earlier items are answered; a client must therefore read while it writes.
+    If the workers need more than 64 items in flight, the initial metadata `zoofleet-window` gives their number.
 
     A client that sets `accepts_batches` in its first request receives its results in batches of one or more, as they
     become ready. After the first batch arrives, it may send items in batches too. If either side does not support
@@ -119,6 +120,7 @@ class VisionServicer(object):
     deleted. Open a new stream to follow the name.
 
     The server may stop reading until earlier items are answered; a client must therefore read while it writes.
+    If the workers need more than 64 items in flight, the initial metadata `zoofleet-window` gives their number.
 
     A client that sets `accepts_batches` in its first request receives its results in batches of one or more, as they
     become ready. After the first batch arrives, it may send items in batches too. If either side does not support
@@ -284,6 +286,7 @@ class Vision(object):
     deleted. Open a new stream to follow the name.
 
     The server may stop reading until earlier items are answered; a client must therefore read while it writes.
+    If the workers need more than 64 items in flight, the initial metadata `zoofleet-window` gives their number.
 
     A client that sets `accepts_batches` in its first request receives its results in batches of one or more, as they
     become ready. After the first batch arrives, it may send items in batches too. If either side does not support

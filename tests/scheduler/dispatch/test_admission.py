@@ -108,3 +108,24 @@ def test_ranges_of_videos_are_admitted_until_the_decoders_or_the_device_are_full
         chunks.append(Chunk(span_lease(len(chunks), segments, frames)))
         held.admit(chunks[-1])
     assert len(chunks) == count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("milliseconds", [1000, 0], ids=["slow model", "unmeasured"])
+async def test_a_worker_gets_items_for_all_of_its_lanes(cluster, milliseconds):
+    await cluster.start()
+    await start_worker(cluster, milliseconds, "--lanes", "32", "--max-inflight", "1024")
+    await cluster.client.create(hanging(300, "file:///data"))
+    assert 96 < await settled_count(cluster, 97) <= 128
+
+
+@pytest.mark.parametrize(("lanes", "workers", "sizes"), [(16, 2, [16, 16, 32]), (16, 1, [256] * 3), (2, 2, [256] * 3)])
+def test_a_worker_with_many_lanes_leaves_parts_of_a_small_job_to_others(lanes, workers, sizes):
+    message = fleet_pb2.Worker(lanes=lanes)
+    worker = WorkerRecord("w", "w", "", 1024, 0, 0, False, frozenset(), {}, 0, message, {MODEL: 0.0001})
+    held = admission.Admission(worker, SchedulerConfig(), chunks := [])
+    task = vision_pb2.Task(model=MODEL).SerializeToString()
+    for token, size in enumerate(sizes):
+        assert held.room(0, workers) == size
+        items = tuple(LeasedItem(number, str(number), b"") for number in range(size))
+        chunks.append(Chunk(Lease(token, "job", "default", 0, 0, 0, task, items)))

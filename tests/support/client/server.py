@@ -17,6 +17,7 @@ from google.protobuf import empty_pb2
 from tests.support.forked import PYTHON
 
 from zoofleet import Client
+from zoofleet._wire.limits import WINDOW_KEY
 from zoofleet._wire.parts import Joiner, cut, pack
 from zoofleet._wire.status import grpc_code, trailing_metadata
 from zoofleet.errors import JobNotFoundError, ZoofleetError
@@ -50,6 +51,7 @@ class Flaky(vision_pb2_grpc.VisionServicer, jobs_pb2_grpc.JobsServicer, fleet_pb
         video_bytes: bytes of video that came in.
         batches: whether `Classify` knows batches.
         batch_sizes: of the batches that it has received.
+        window: the window that `Classify` announces. After its first answer, it then waits for 100 items.
     """
 
     failures: int = 0
@@ -69,6 +71,7 @@ class Flaky(vision_pb2_grpc.VisionServicer, jobs_pb2_grpc.JobsServicer, fleet_pb
     headers: list[vision_pb2.VideoHeader] = field(default_factory=list)
     batches: bool = False
     batch_sizes: list[int] = field(default_factory=list)
+    window: int = 0
 
     def _fail(self, context: grpc.ServicerContext, answered: int) -> None:
         if self.failures and answered >= self.fail_after and self.error is not None:
@@ -85,6 +88,9 @@ class Flaky(vision_pb2_grpc.VisionServicer, jobs_pb2_grpc.JobsServicer, fleet_pb
         received: list[str] = []
         self.streams.append(received)
         items = _items(self._unpacked(request_iterator) if in_batches else request_iterator)
+        if self.window:
+            context.send_initial_metadata(((WINDOW_KEY, str(self.window)),))
+            items = self._withheld(items)
         for answered, item in enumerate(items):
             self._fail(context, answered)
             received.append(item.item_id)
@@ -96,6 +102,11 @@ class Flaky(vision_pb2_grpc.VisionServicer, jobs_pb2_grpc.JobsServicer, fleet_pb
                 pack(vision_pb2.ClassifyResponse, [result]) if in_batches else cut(vision_pb2.ClassifyResponse, result)
             )
         self._fail(context, len(received))
+
+    def _withheld(self, items: Iterator[vision_pb2.Item]) -> Iterator[vision_pb2.Item]:
+        yield next(items)
+        yield from [next(items) for _ in range(100)]
+        yield from items
 
     def _unpacked(self, requests: Iterator[vision_pb2.ClassifyRequest]) -> Iterator[vision_pb2.ClassifyRequest]:
         for request in requests:

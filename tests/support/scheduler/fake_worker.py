@@ -235,6 +235,7 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
             memory_budget_bytes=self.arguments.memory,
             decode_threads=self.arguments.decode_threads,
             video_decoders=self.arguments.video_decoders,
+            lanes=self.arguments.lanes,
             status=self.status,
         )
         targets = self.arguments.schedulers
@@ -314,5 +315,6 @@ if __name__ == "__main__":
     parser.add_argument("--max-inflight", type=int, default=64)
     parser.add_argument("--memory", type=int, default=1000)
     parser.add_argument("--decode-threads", type=int, default=0)
+    parser.add_argument("--lanes", type=int, default=0)
     parser.add_argument("--video-decoders", type=int, default=0)
     asyncio.run(main(parser.parse_args()))

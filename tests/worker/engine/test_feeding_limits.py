@@ -1,17 +1,21 @@
-"""The defaults that decide how fast a GPU is fed, and the warning if it is not."""
+"""The defaults that decide how fast a device is fed, and the warning if it is not."""
 
 import os
 import threading
+import weakref
 
 import pytest
 from tests.support.worker.fake_runner import Clock, FakeRunner, numbered
 
 from zoofleet import _cores
+from zoofleet.v1 import vision_pb2
 from zoofleet.worker import WorkerConfig
+from zoofleet.worker import config as worker_config
 from zoofleet.worker.engine.fair_queue import DeviceQueue, Entry
 from zoofleet.worker.engine.preprocess_pool import Decoders
 from zoofleet.worker.engine.starvation import Starvation
 from zoofleet.worker.runtime.runners.plan import EXACT
+from zoofleet.worker.video.sources import frames
 
 
 @pytest.mark.parametrize(
@@ -72,3 +76,36 @@ def test_bulk_batches_are_smaller_for_a_while_after_a_call():
     assert len(turns.take().batch) == 64
     turns.add(Entry(runner, EXACT, numbered(0, max_batch=64), print))
     assert [len(turns.take().batch) for _ in range(33)] == [16] * 32 + [64]
+
+
+@pytest.mark.parametrize(
+    ("settings", "gibibytes", "expected"),
+    [
+        ({}, 64, (2, 256, 192, 64)),
+        ({"threads": 8}, 64, (8, 512, 384, 16)),
+        ({"threads": 64}, 64, (64, 1024, 768, 8)),
+        ({"threads": 64}, 2, (4, 256, 192, 32)),
+        ({"threads": 64, "device_sharers": 2}, 4, (4, 256, 192, 32)),
+        ({"threads": 64, "decode_threads": 3, "max_inflight_items": 20, "max_stream_items": 9}, 64, (3, 20, 9, 2)),
+        ({"threads": 64, "device": "cuda:0"}, 64, (2, 1024, 768, 64)),
+    ],
+)
+def test_decoders_and_windows_grow_with_the_lanes_within_memory(monkeypatch, settings, gibibytes, expected):
+    monkeypatch.setattr(worker_config, "available_cores", lambda: 2)
+    monkeypatch.setattr(worker_config, "_total_memory", lambda: gibibytes << 30)
+    config = WorkerConfig(**settings)
+    items = config.resolved_inflight_items(), config.resolved_stream_items(), config.resolved_run_items()
+    assert (config.resolved_decode_threads(), *items) == expected
+
+
+@pytest.mark.parametrize(("threads", "shared", "alone"), [(2, 16, 16), (32, 64, 128)])
+async def test_videos_share_enough_frames_for_all_lanes(monkeypatch, threads, shared, alone):
+    monkeypatch.setattr(worker_config, "_total_memory", lambda: 64 << 30)
+    monkeypatch.setattr(frames, "_open_videos", weakref.WeakSet())
+    config, size, run = WorkerConfig(threads=threads), (1080, 1920), 8
+    first, second = (frames.VideoFrames(config, [vision_pb2.VideoTaskOptions()]) for _ in range(2))
+    limits = [first.max_unfinished(size) + run]
+    await second.close()
+    limits.append(first.max_unfinished(size) + run)
+    await first.close()
+    assert limits == [shared, alone]

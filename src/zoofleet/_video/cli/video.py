@@ -96,6 +96,7 @@ def video(
     """
     outcome = Outcome(out)
     with outcome.reporting(as_json=as_json, is_detailed=False):
+        cluster_of(context).divides_cpu = False  # one worker runs the whole video
         cluster_of(context).start_early()
         outcome.report = _analyze(
             context,

@@ -62,6 +62,8 @@ _log: Final = logging.getLogger(__name__)
 _THREADS: Final = 16
 """Maximum files that are read or written concurrently."""
 
+_UNMOUNTED: Final = "the blob store folder is missing: is its disk mounted?"
+
 _TIMEOUT: Final = 60.0
 """Timeout in seconds for reading or writing a file."""
 
@@ -287,8 +289,12 @@ class Blobs:
         home = await self._open()
 
         def put(names: Sequence[str]) -> None:
-            for name in names:
-                self._put(home, f"results/{job_id}/{name}", joined(b"", files[name]))
+            try:
+                with self._storage.writing(f"{home}/results/{job_id}", root=home) as write:
+                    for name in names:
+                        write(name, joined(b"", files[name]))
+            except NotFoundError:
+                raise UnavailableError(_UNMOUNTED) from None
 
         groups = [list(files)] if home.startswith("file:") else [[name] for name in files]
         await asyncio.gather(*(self._run(partial(put, names)) for names in groups))
@@ -399,7 +405,7 @@ class Blobs:
         try:
             self._storage.write(f"{home}/{name}", data, root=home)
         except NotFoundError:
-            raise UnavailableError("the blob store folder is missing: is its disk mounted?") from None
+            raise UnavailableError(_UNMOUNTED) from None
 
     async def _is_there(self, home: str) -> bool:
         with suppress(NotFoundError):

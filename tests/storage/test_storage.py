@@ -319,3 +319,11 @@ def test_many_files_are_written_by_the_rules_for_one(tmp_path: Path) -> None:
                 write(path, b"")
     written = {each.name: each.read_text() for each in tmp_path.rglob("*") if each.is_file()}
     assert written == {"1.png": "a/1.png", "2.png": "a/2.png", "3 .png": "b/c/3%20.png"}
+
+
+@pytest.mark.parametrize("name", ["plain", "two%20words"])
+def test_many_files_are_not_written_below_a_missing_root(tmp_path: Path, name: str) -> None:
+    root = (tmp_path / "unmounted").as_uri()
+    with pytest.raises(NotFoundError), Storage([tmp_path.as_uri()]).writing(f"{root}/results", root=root) as write:
+        write(name, b"")
+    assert not any(tmp_path.iterdir())

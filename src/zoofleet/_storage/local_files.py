@@ -124,15 +124,15 @@ class LocalFiles:
         path = self._path(uri)
         if uri.endswith("/") or path.name in ("", ".."):
             raise InvalidArgumentError(f"{shown(uri)} names a folder; accepted: a file")
-        kept = len(self._resolve_allowed(root, self._path(root)).parts) if root else 1
+        kept = self._depth(root)
         with _folder(self._resolve_allowed(uri, path.parent, path.name).parent, kept=kept) as folder:
             _write(folder, path.name, data, exclusive=exclusive)
             _sync(folder)
 
     @contextmanager
-    def writing(self, uri: str) -> Iterator[Callable[[str, bytes], None]]:
+    def writing(self, uri: str, root: str) -> Iterator[Callable[[str, bytes], None]]:
         """Yield a function that writes a named file into the folder `uri`, which is opened and fsynced only once."""
-        with _folder(self._resolve_allowed(uri, self._path(uri)), kept=1) as folder:
+        with _folder(self._resolve_allowed(uri, self._path(uri)), kept=self._depth(root)) as folder:
             yield partial(_write, folder)
             _sync(folder)
 
@@ -149,6 +149,10 @@ class LocalFiles:
         place = self._resolve_allowed(uri, path.parent, path.name)
         with suppress(FileNotFoundError, NotADirectoryError), _folder(place.parent) as folder:
             os.unlink(path.name, dir_fd=folder)
+
+    def _depth(self, root: str) -> int:
+        """Return how many leading parts of a path below `root` must exist already."""
+        return len(self._resolve_allowed(root, self._path(root)).parts) if root else 1
 
     def _path(self, uri: str) -> Path:
         """Return a URI's path without resolving symlinks, and check that it is under an allowed prefix."""

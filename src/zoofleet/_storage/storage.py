@@ -321,11 +321,11 @@ class Storage:
             self._folders(uri).write(uri, data, root)
 
     @contextmanager
-    def writing(self, folder: str) -> Iterator[Callable[[str, bytes], None]]:
+    def writing(self, folder: str, *, root: str = "") -> Iterator[Callable[[str, bytes], None]]:
         """Yield a thread-safe function that writes files by their paths relative to `folder`.
 
         The files are durable once the block exits. On a disk, resolving and fsyncing a folder costs more than writing a
-        small file, so both happen only once per folder.
+        small file, so both happen only once per folder. `root` is as for `write`.
         """
         is_local, lock = self._folders(folder) is self._files, threading.Lock()
         writers: dict[str, Callable[[str, bytes], None]] = {}
@@ -334,12 +334,12 @@ class Storage:
             uri = f"{folder}/{path}"
             parent, _, name = uri.rpartition("/")
             if not (is_local and _PLAIN_NAME.fullmatch(name)):
-                self.write(uri, data)
+                self.write(uri, data, root=root)
                 return
             with _errors(uri):
                 with lock:
                     if parent not in writers:
-                        writers[parent] = stack.enter_context(self._files.writing(parent))
+                        writers[parent] = stack.enter_context(self._files.writing(parent, root))
                 writers[parent](name, data)
 
         with _errors(folder), ExitStack() as stack:

@@ -20,6 +20,46 @@ namespace {
 // Approximate maximum number of output pixels computed together, in one pass over the weights.
 constexpr int64_t kBlock = 96;
 
+// Computes a convolution with one output channel, such as a depth map or a mask. The matrix product would use
+// one float of each vector, so this vectorizes along the inputs. `m.weights` has the one filter, and
+// `m.depth` is a multiple of 4.
+struct DotProducts {
+    const Params& p;
+    const Product& m;
+
+    template <int W>
+    ZOOFLEET_INLINE void run() const {
+        using V = typename Lanes<W>::Vector;
+        using Four = Lanes<4>::Vector;
+        for (int64_t first = 0; first < m.rows; first += kRows) {
+            V sums[kRows] = {};
+            Four rests[kRows] = {};
+            for (int64_t i = 0; i < m.segments; ++i) {
+                const float *const weights = m.weights + i * m.depth, *rows[kRows];
+                ZOOFLEET_EACH(r, kRows) rows[r] = m.inputs[i * m.pitch + std::min(first + r, m.rows - 1)];
+                int64_t c = 0;
+                for (; c + W <= m.depth; c += W) {
+                    ZOOFLEET_EACH(r, kRows) sums[r] += *(const V*)(rows[r] + c) * *(const V*)(weights + c);
+                }
+                for (; c < m.depth; c += 4) {
+                    ZOOFLEET_EACH(r, kRows)
+                    rests[r] += *(const Four*)(rows[r] + c) * *(const Four*)(weights + c);
+                }
+            }
+            ZOOFLEET_EACH(r, kRows) {
+                const V sum = sums[r];
+                ZOOFLEET_EACH(i, W / 4)
+                rests[r] += Four{sum[4 * i], sum[4 * i + 1], sum[4 * i + 2], sum[4 * i + 3]};
+                m.sums[first + r] = (rests[r][0] + rests[r][2]) + (rests[r][1] + rests[r][3]);
+            }
+        }
+        for (int64_t r = 0; r < m.rows; ++r) {
+            const Target target = m.target.moved(r * m.output_pitch, r * p.residual_pitch);
+            finish_vectors<1, 1, 1>(p, m.sums + r, 0, m.bias, target, 0);
+        }
+    }
+};
+
 class Direct {
   public:
     // Allocates the scratch buffers. `count` is the largest number of output pixels that will be requested in
@@ -42,6 +82,7 @@ class Direct {
     // Computes the output pixels [begin, end) and writes them to `target`, `pitch` floats apart. Pixels are
     // numbered in row-major order over (image, row, column).
     void convolve(int64_t begin, int64_t end, const Target& target, int64_t pitch) {
+        if (p_.out_channels == 1 && p_.in_channels % 4 == 0) return convolve_one(begin, end, target, pitch);
         // Split long dot products over several calls of `multiply`, so that the weights of each call fit in
         // the cache. The inputs of one output pixel consist of `segment_count_` contiguous runs of `segment_`
         // floats. If their total is at most `kDepth`, one call handles all runs. Otherwise, each call handles
@@ -93,6 +134,31 @@ class Direct {
     }
 
   private:
+    // Like `convolve`, for one output channel.
+    void convolve_one(int64_t begin, int64_t end, const Target& target, int64_t pitch) {
+        const auto filter = allocate(packing_.depth);
+        for (int64_t c = 0; c < packing_.depth; ++c) filter[c] = call_.packed[c * packing_.panel];
+        Product m{segments_.data(),
+                  block_,
+                  0,
+                  0,
+                  segment_count_,
+                  segment_,
+                  filter.get(),
+                  1,
+                  sums_.get(),
+                  1,
+                  false,
+                  {},
+                  {}};
+        m.bias = call_.packed + packing_.bias(), m.output_pitch = pitch;
+        for (int64_t first = begin; first < end; first += block_) {
+            m.target = target.moved((first - begin) * pitch, (first - begin) * p_.residual_pitch);
+            locate(first, m.rows = std::min(block_, end - first));
+            run(p_.lanes, DotProducts{p_, m});
+        }
+    }
+
     // Returns the approximate offset in the input, in floats, of the bottom row of the filter window for
     // output pixel `pixel`. The offset is used only for prefetching, so it need not be exact or in bounds.
     int64_t lowest_input(int64_t pixel) const {

@@ -11,6 +11,9 @@ namespace {
 // Common feature map widths (7, 14, 28, 56, 112) are multiples of 7.
 constexpr int64_t kPixels = 7;
 
+// A larger input does not stay in a core's own cache together with its output.
+constexpr int64_t kCachedFloats = 192 * 1024;
+
 // Computes one output row of a depthwise convolution. `lines[i][x]` points to the channels of
 // pixel x in the zero-padded input row that lies under filter row i.
 //
@@ -23,6 +26,17 @@ struct DepthwiseRow {
     int64_t width;
     const float *weights, *bias;
     Target target;
+    bool prefetches = false;
+
+    // Prefetches the newest input row and the output some pixels after column `x`. The CPU's own prefetcher
+    // does not follow the kernel, which visits several pixels for each vector of channels.
+    ZOOFLEET_INLINE void prefetch_ahead(const Params& p, int64_t x, int64_t c) const {
+        const float* const input = lines[p.kernel_size - 1][x + p.padding];
+        ZOOFLEET_EACH(r, kPixels) {
+            prefetch(input, (2 * kPixels + r) * p.input_pitch + c);
+            prefetch(target.output, (x + 2 * kPixels + r) * p.output_pitch + c);
+        }
+    }
 
     // Computes the weighted sums of `kPixels` output pixels starting at column `x`, for the `W` channels
     // starting at `c`, and writes them to `totals`.
@@ -70,6 +84,7 @@ struct DepthwiseRow {
         using V = typename Lanes<W>::Vector;
         for (; c + W <= p.in_channels; c += W) {
             const Target first = target.moved(x * p.output_pitch + c, x * p.residual_pitch + c);
+            if (kStride == 1 && prefetches) prefetch_ahead(p, x, c);
             V totals[kPixels];
             sum<W>(p, x, c, totals);
             ZOOFLEET_EACH(r, kPixels) totals[r] += *reinterpret_cast<const V*>(bias + c);
@@ -182,6 +197,7 @@ void convolve_rows(const Call& call, Input& input, int64_t first_row, int64_t en
     std::vector<int64_t> held(p.kernel_size, -1);
     std::vector<const float* const*> lines(p.kernel_size);
     const float* bias = call.packed + Packing(p).bias();
+    const bool prefetches = call.input && p.height * p.width * channels > kCachedFloats;
     for (int64_t row = first_row; row < end_row; ++row) {
         for (int64_t i = 0; i < p.kernel_size; ++i) {
             const int64_t y = row % height * p.stride - p.padding + i * p.dilation;
@@ -193,7 +209,7 @@ void convolve_rows(const Call& call, Input& input, int64_t first_row, int64_t en
             held[slot] = source;
         }
         run(p.lanes, DepthwiseRow<kSize, kStride>{p, lines.data(), width, call.packed, bias,
-                                                  call.target(row * width)});
+                                                  call.target(row * width), prefetches});
     }
 }
 

@@ -44,7 +44,7 @@ def random_geometry(method, lanes, rng):
     if method == "strided winograd":
         return Geometry(max(channels, 32), max(outputs, 32), 3, 2, rng.choice([1, 1, 0, 3]), 1, 1, lanes)
     if method == "pointwise":
-        return Geometry(channels, rng.choice([outputs, outputs, 4, 8, 24, 36, 72, 112, 264]), 1, 1, 0, 1, 1, lanes)
+        return Geometry(channels, rng.choice([outputs, outputs, 4, 8, 12, 24, 36, 72, 112, 264]), 1, 1, 0, 1, 1, lanes)
     size, stride = rng.choice([1, 1, 2, 3, 3, 5, 7]), rng.randint(2 if method == "pooled" else 1, 3)
     padding = rng.choice([size // 2, size // 2, 0, size])
     if method == "depthwise":
@@ -106,6 +106,15 @@ def test_equals_torch_on_sums_that_are_split(shape, lanes):
     geometry = Geometry(*shape, lanes=lanes)
     tensors = random_tensors(geometry, random.Random(0), sides=[11])
     torch.testing.assert_close(*both_results(*tensors, geometry, Activation.RELU, add=True), rtol=0, atol=3e-4)
+
+
+@every_width
+@pytest.mark.parametrize("shape", [(4, 1, 3, 1, 1), (24, 1, 3, 1, 1), (20, 1, 5, 2, 0), (300, 1, 1, 2, 1)])
+def test_equals_torch_with_one_output_channel(shape, lanes):
+    geometry = Geometry(*shape, lanes=lanes)
+    tensors = random_tensors(geometry, random.Random(0), sides=[11, 37])
+    for activation in Activation:
+        torch.testing.assert_close(*both_results(*tensors, geometry, activation, add=True), rtol=0, atol=3e-4)
 
 
 def random_layer(geometry, rng):

@@ -11,7 +11,7 @@ from zoofleet.models.ops import _library
 from zoofleet.worker.runtime.onnx.kernels.library import Library, UnsupportedError
 from zoofleet.worker.runtime.onnx.kernels.partition import PartitionedGraph
 from zoofleet.worker.runtime.onnx.kernels.session import _rewritten
-from zoofleet.worker.runtime.onnx.sessions import CpuSession, open_session, simplified
+from zoofleet.worker.runtime.onnx.sessions import CpuSession, simplified
 
 KERNELS = _library.cpu._name
 IMAGES = np.random.default_rng(0).standard_normal((2, 3, 12, 10), np.float32)
@@ -26,10 +26,10 @@ CONSTANTS = {
 }
 
 
-def partitioned(model, lanes=8, threads=1):
-    library = Library(KERNELS, threads)
+def partitioned(model, lanes=8):
+    library = Library(KERNELS)
     library._lanes = lanes
-    return PartitionedGraph(model, library, lambda part: open_session(part, 1))
+    return PartitionedGraph(model, library, 1)
 
 
 def assert_equal_outputs(ours, file, images, names, message=""):
@@ -47,7 +47,7 @@ def test_mobile_random_graphs_equal_onnx_runtime(lanes):
     for seed in range(100 * lanes, 100 * lanes + 80):
         made = MobileGraph(seed)
         try:
-            ours = partitioned(onnx.load_from_string(simplified(made.file())), lanes, threads=1 + seed % 3)
+            ours = partitioned(onnx.load_from_string(simplified(made.file())), lanes)
         except UnsupportedError as error:
             assert "none of its convolutions" in str(error), seed  # noqa: PT017
             continue
@@ -55,6 +55,13 @@ def test_mobile_random_graphs_equal_onnx_runtime(lanes):
         for size in made.sizes:
             images = made.values.standard_normal((2, 3, *size), np.float32)
             assert_equal_outputs(ours, made.file(), images, made.outputs, f"of seed {seed}")
+        if CpuSession(made.file(), 1).has_fixed_batch:
+            continue
+        many = made.values.standard_normal((37, *images.shape[1:]), np.float32)  # enough work for several threads
+        alone = ours.run(many)
+        ours._workspace.memory[:] = np.nan
+        for name, wide in ours.run(many, threads=(2, 3, 16, 64)[seed % 4]).items():
+            np.testing.assert_allclose(wide, alone[name], 1e-5, 1e-5 * np.abs(wide).max(), err_msg=f"seed {seed}")
     assert compared >= 70
 
 
@@ -122,6 +129,43 @@ def test_resizing_in_old_operator_sets_stays_on_the_kernels(opset, operator, mod
     assert len(operators_of(model.SerializeToString())) == 2
 
 
+@pytest.mark.parametrize(
+    ("rows", "halves", "split", "is_recognized"),
+    [
+        ("8, 2, 120", "4, 4, 12, 10", "p, q = Split<axis = 0>(d, sizes)", True),
+        ("8, 2, 120", "2, -1, 4, 12, 10", "p = Gather(d, first) q = Gather(d, second)", True),
+        ("4, 4, 120", "4, -1, 2, 12, 10", "p = Gather(d, second) q = Gather(d, first)", True),
+        ("16, 2, 60", "4, 4, 12, 10", "p, q = Split<axis = 0>(d, sizes)", False),  # it mixes rows
+        ("2, 8, 120", "4, 4, 12, 10", "p, q = Split<axis = 0>(d, sizes)", False),  # it mixes images
+    ],
+)
+def test_a_split_into_every_nth_channel_stays_on_the_kernels(rows, halves, split, is_recognized):
+    body = f"""
+        rows = Constant<value_ints = [{rows}]>() halves = Constant<value_ints = [{halves}]>()
+        first = Constant<value_int = 0>() second = Constant<value_int = 1>() sizes = Constant<value_ints = [2, 2]>()
+        a = Conv(x, stem) b = Reshape(a, rows) c = Transpose<perm = [1, 0, 2]>(b) d = Reshape(c, halves)
+        {split} r = Relu(q) y = Concat<axis = 1>(p, r)
+    """
+    ours = partitioned(_rewritten(file := graph("y", body, "float[2, 3, 12, 10] x", stem=CONSTANTS["stem"])))
+    assert_equal_outputs(ours, file, IMAGES, ["y"])
+    assert (ours._stages[0].outputs == ["y"]) == is_recognized
+
+
+def test_both_halves_of_a_split_share_one_shuffle():
+    """ONNX Runtime moves the transpose behind the split."""
+    body = """
+        rows = Constant<value_ints = [4, 2, 120]>() halves = Constant<value_ints = [2, 4, 12, 10]>()
+        sizes = Constant<value_ints = [1, 1]>() a = Conv(x, stem) b = Reshape(a, rows)
+        c = Transpose<perm = [1, 0, 2]>(b) d = Reshape(c, halves) p, q = Split(d, sizes)
+        r = Conv(q, half) y = Concat<axis = 1>(p, r)
+    """
+    ours = partitioned(
+        _rewritten(file := graph("y", body, "float[1, 3, 12, 10] x", stem=CONSTANTS["stem"], half=weights(4, 4, 1, 1)))
+    )
+    assert_equal_outputs(ours, file, IMAGES[:1], ["y"])
+    assert [type(each).__name__ for each in ours._stages[0]._operators].count("Shuffle") == 1
+
+
 def test_weights_that_are_also_inputs_are_folded():
     model = onnx.load_from_string(after_stem("y = BatchNormalization(a, ones, ones, ones, ones)"))
     declare = onnx.helper.make_tensor_value_info
@@ -165,9 +209,9 @@ def test_nan_passes_through_a_clamp(lanes):
     ],
 )
 def test_the_kernels_refuse_shapes_that_do_not_fit(kind, shapes, fields):
-    library, arrays = Library(KERNELS, 1), [np.zeros(shape, np.float32) for shape in [(2, 3, 3, 4), *shapes]]
+    library, arrays = Library(KERNELS), [np.zeros(shape, np.float32) for shape in [(2, 3, 3, 4), *shapes]]
     with pytest.raises(UnsupportedError, match="status 1"):
-        library.joined([library.bind_layer(kind, arrays, **fields)])()
+        library.joined([library.bind_layer(kind, arrays, **fields)])(2)
 
 
 @pytest.mark.parametrize(("size", "stride", "padding"), [(3, 2, 0), (2, 2, 0), (2, 1, 0), (3, 1, 1), (4, 3, 0)])

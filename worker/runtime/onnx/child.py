@@ -94,7 +94,7 @@ class Child:
             descriptors = []
             passed.callback(os.close, areas := memory_file("onnx"))
             fix_size(areas, channels * AREA_BYTES)
-            for area in torch.frombuffer(mmap.mmap(areas, 0), dtype=torch.uint8).split(AREA_BYTES):
+            for area in torch.frombuffer(mmap.mmap(areas, 0), dtype=torch.uint8).view(channels, AREA_BYTES):
                 ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
                 ours.settimeout(_POLL_SECONDS)
                 passed.enter_context(theirs)

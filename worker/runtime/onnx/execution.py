@@ -146,6 +146,7 @@ class _OnnxRunner(Runner[Any]):
         self.on_sample: Callable[[_OnnxRunner], object] | None = None
         """Called once, when the next item is added to `samples`."""
         self._fast: ModelProcess | None = None
+        self._was_last_fast = False
         self._is_closed = False
         self._recent: deque[tuple[object, int]] = deque(maxlen=_STEADY_BATCHES)
         self._pixels_per_second = 0.0  # the highest rate of a run on the CPU
@@ -174,7 +175,8 @@ class _OnnxRunner(Runner[Any]):
     def max_lanes(self) -> int | None:
         if self.worker_device.type != "cpu":
             return None
-        return min(each.max_lanes for each in (self.process, self._fast) if each)
+        fast = self._fast  # only a process that gets batches learns that more of them fit
+        return (fast if fast and self._was_last_fast else self.process).max_lanes
 
     def close(self) -> None:
         self._is_closed = True
@@ -291,7 +293,8 @@ class _OnnxRunner(Runner[Any]):
 
         By default, the call uses as many threads as torch does in the calling thread.
         """
-        threads = threads or torch.get_num_threads()
+        if threads is None:
+            threads, self._was_last_fast = torch.get_num_threads(), plan is not EXACT
         if plan is EXACT:
             try:
                 return self._exact_outputs(batch, min_score, threads)
@@ -354,7 +357,7 @@ class _OnnxRunner(Runner[Any]):
                 raise InvalidArgumentError(
                     f"{self.name} gives {name!r} as {tuple(output.shape)} for {count} images", MODEL_OUTPUT
                 )
-            if output.numel() and output.max().isnan():
+            if output.numel() and math.isnan(output.numpy().max()):
                 raise InvalidArgumentError(f"{self.name} gives NaN in {name!r} for this image", MODEL_OUTPUT)
         return [output[: len(batch)] for output in outputs]
 

@@ -384,7 +384,10 @@ class ModelProcess:
         if answer["kernels"]:
             self.kernels = KernelReport(*answer["kernels"])
         views = [channel.view(*output) for output in answer["outputs"]]
-        return [self._buffers.copy_of(each) if self._gpu_bytes else each.to(torch.float32, copy=True) for each in views]
+        if self._gpu_bytes:
+            return [self._buffers.copy_of(each) for each in views]
+        # In a wide call, torch's copy would start threads that keep spinning while the model needs their cores.
+        return [torch.from_numpy(each.numpy().astype("float32")) for each in views]
 
     def _first_child(self) -> Child:
         """Start a process. OpenVINO takes the memory of all its lanes at once, so it gets fewer until they fit."""

@@ -17,7 +17,7 @@ from onnx import TensorProto, helper, numpy_helper
 
 from zoofleet._conv_abi import Activation, Residual
 from zoofleet.worker.runtime.onnx.kernels.library import Geometry, Library, UnsupportedError
-from zoofleet.worker.runtime.onnx.kernels.nodes import attributes_of
+from zoofleet.worker.runtime.onnx.kernels.nodes import Nodes, attributes_of
 from zoofleet.worker.runtime.onnx.kernels.operators import (
     RESERVED,
     Concat,
@@ -34,6 +34,7 @@ from zoofleet.worker.runtime.onnx.kernels.operators import (
     Upsample,
     output_size,
 )
+from zoofleet.worker.runtime.onnx.kernels.strided_channels import strided_channels
 from zoofleet.worker.runtime.onnx.kernels.windows import MAX_SIZE, geometry_of
 
 _MIN_CHANNELS: Final = 4
@@ -68,6 +69,7 @@ class Recognizer:
         self.channels: dict[str, int] = {}
         self._constants = {tensor.name: tensor for tensor in model.graph.initializer}
         self._nodes = {name: node for node in model.graph.node for name in node.output}
+        self._graph = Nodes(model.graph)
         self._shapes = _image_shapes(model)
         self.sizes = {name: (shape[2], shape[3]) for name, shape in self._shapes.items() if min(shape[2:]) > 0}
         self._library = library
@@ -377,6 +379,8 @@ class Recognizer:
         return [(Concat(tuple(node.input), node.output[0]), sum(self.channels[name] for name in node.input))]
 
     def _split(self, node: onnx.NodeProto, attributes: dict[str, Any]) -> _Found:
+        if node.input[0] not in self.channels:
+            return self._strided(node, attributes)
         total, count = self.channels[node.input[0]], len(node.output)
         sizes = self._integers(node, 1, attributes.get("split", [total // count] * count))
         if attributes.get("axis") not in (1, -3) or not sizes or len(sizes) != count:
@@ -386,6 +390,21 @@ class Recognizer:
         return [
             (Slice((node.input[0],), name, sum(sizes[:index])), sizes[index]) for index, name in enumerate(node.output)
         ]
+
+    def _strided(self, node: onnx.NodeProto, _: dict[str, Any]) -> _Found:
+        """Convert a node whose outputs are every n-th channel of an image. Fusion keeps one of equal shuffles."""
+        operators: list[tuple[Operator, int]] = []
+        for name in node.output:
+            if (found := strided_channels(name, self._graph, self.channels, self._shapes)) is None:
+                return None
+            channels, ordered = self.channels[found.source], f"{RESERVED}in steps of {found.step}: {found.source}"
+            count = channels // found.step
+            operators.append((Shuffle((found.source,), ordered, count), channels))
+            operators.append((Slice((ordered,), name, found.start * count), count))
+        return operators
+
+    def _reshape(self, node: onnx.NodeProto, attributes: dict[str, Any]) -> _Found:
+        return self._shuffle(node, attributes) or self._strided(node, attributes)
 
     def _slice(self, node: onnx.NodeProto, attributes: dict[str, Any]) -> _Found:
         starts, ends, axes = (
@@ -399,7 +418,7 @@ class Recognizer:
 
 
 _ARITHMETIC: Final = ("Add", "Sub", "Mul", "Div", "PRelu")
-_CHECK_THEIR_INPUTS: Final = ("Conv", "Reshape", *_ARITHMETIC)
+_CHECK_THEIR_INPUTS: Final = ("Conv", "Gather", "Reshape", "Split", "Transpose", *_ARITHMETIC)
 """The first input of any other node must be an image."""
 
 _CONVERTERS: Final[Mapping[str, Callable[[Recognizer, onnx.NodeProto, dict[str, Any]], _Found]]] = {
@@ -412,9 +431,10 @@ _CONVERTERS: Final[Mapping[str, Callable[[Recognizer, onnx.NodeProto, dict[str, 
     **dict.fromkeys(("GlobalAveragePool", "ReduceMean"), Recognizer._mean),
     **dict.fromkeys(("Resize", "Upsample"), Recognizer._resize),
     "Pad": Recognizer._pad,
-    "Reshape": Recognizer._shuffle,
+    "Reshape": Recognizer._reshape,
     "Concat": Recognizer._concat,
     "Split": Recognizer._split,
+    **dict.fromkeys(("Gather", "Transpose"), Recognizer._strided),
     "Slice": Recognizer._slice,
 }
 

@@ -84,6 +84,7 @@ class WorkerMetrics:
             "kind",
         )
         yield gauge("zoofleet_worker_inflight_items", "Items in flight.", pipeline.inflight_count)
+        yield gauge("zoofleet_worker_lanes", "Batches that can compute at once.", pipeline.batcher.lane_count)
         yield gauge("zoofleet_worker_streams", "Open streams, of items and of videos.", self._vision.stream_count)
         yield counter(
             "zoofleet_worker_live_dropped_frames_total",

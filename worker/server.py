@@ -233,6 +233,7 @@ class Worker:
             item_count=self._pipeline.item_count,
             error_count=self._pipeline.error_count,
             resident_bytes=psutil.Process().memory_info().rss,
+            model_process_bytes=sum(each.runner.process_host_bytes for each in self._residency.residents),
             device_bytes_used=memory.used,
             device_bytes_total=memory.total,
             device_bytes_reserved=memory.reserved,

@@ -217,5 +217,5 @@ def _timed(
         return None
     share = statistics.median(new / current for new, current in rounds)
     current_ms = 1e3 * statistics.median(current for _, current in rounds)
-    message = f"{OPENVINO_FLOAT32} takes {share * current_ms:.1f} ms per image instead of {current_ms:.1f} ms"
+    message = f"{OPENVINO_FLOAT32} took {share * current_ms:.1f} ms per image in its trial, against {current_ms:.1f} ms"
     return Trial(OPENVINO_FLOAT32, is_valid=True, shares=(share,), seconds=start_seconds, message=message)

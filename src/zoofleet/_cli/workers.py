@@ -69,7 +69,10 @@ def show(name: _Name, as_json: AsJson = False, address: Address = DEFAULT_ADDRES
         print_json(worker)
     else:
         fields = zip((column.strip(">?") for column in _COLUMNS), _cells(worker), strict=True)
-        print_fields([*fields, ("address", escape(worker.address)), ("version", escape(worker.version))], width=16)
+        more = [("address", escape(worker.address)), ("version", escape(worker.version))]
+        if worker.device == "cpu" and worker.lanes:
+            more.append(("threads", str(worker.lanes)))
+        print_fields([*fields, *more], width=16)
 
 
 def weight_names(client: Client, models: Iterable[str]) -> dict[str, str]:
@@ -108,7 +111,7 @@ def _cells(worker: Worker) -> tuple[str, ...]:
         f"{worker.inflight_items}/{worker.max_inflight_items}",
         str(worker.item_count),
         f"[red]{worker.error_count}[/]" if worker.error_count else "0",
-        format_bytes(worker.resident_bytes),
+        format_bytes(worker.resident_bytes + worker.model_process_bytes),
         _of_device(worker),
         escape(", ".join(loaded.model for loaded in worker.loaded_models)),
         ago(worker.batch_start_time),

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-from zoofleet._terminal.console import escape, start_display_thread, stderr, warn
+from zoofleet._terminal.console import detail, escape, is_verbose, start_display_thread, stderr, warn
 from zoofleet._warnings import codes
 from zoofleet._warnings.python_syntax import advice_for_caller
 from zoofleet._warnings.value import CodedWarning
@@ -45,6 +45,9 @@ def reporting_devices(connect: Callable[[], AbstractContextManager[Client]], rep
             while may_change and not is_last:
                 is_last = has_ended.wait(next(pauses))
                 may_change = report.update(client)
+            if is_verbose():
+                has_ended.wait()
+                report.print_engines(client)
 
     thread = start_display_thread(watch, "devices")
     try:
@@ -100,6 +103,17 @@ class DeviceReport:
                 self._warned.add(warning)
                 warn(warning)
         return set(counts) != {"cpu"}
+
+    def print_engines(self, client: Client) -> None:
+        """Print as details the engines that workers last reported for the models' architectures, and their threads."""
+        lines = set()
+        for worker in filter(self._can_run, client.list_workers()):
+            device = f"{worker.lanes} CPU threads" if worker.lanes > 1 else worker.device
+            for loaded in worker.loaded_models:
+                if loaded.model.partition("@")[0] in self._builders:
+                    lines |= {f"Engine of {loaded.model}: {plan.name} on {device}" for plan in loaded.plans}
+        for line in sorted(lines):
+            detail(line)
 
     def _can_run(self, worker: Worker) -> bool:
         is_in_pool = self._pool in ("", worker.pool)

@@ -174,6 +174,7 @@ class WorkerStatus(message.Message):
     DIRECT_LOAD_FIELD_NUMBER: builtins.int
     NEWER_MODELS_FIELD_NUMBER: builtins.int
     HARDWARE_DECODING_FAILED_FIELD_NUMBER: builtins.int
+    MODEL_PROCESS_BYTES_FIELD_NUMBER: builtins.int
     inflight_items: builtins.int
     """Items received and not answered yet."""
     item_count: builtins.int
@@ -200,6 +201,8 @@ class WorkerStatus(message.Message):
     """Share of the last 30 seconds, 0 to 1, that the device spent on work outside jobs. Older workers do not set it."""
     hardware_decoding_failed: builtins.bool
     """Whether the worker currently decodes videos on the CPU, because the GPU's decoder has failed."""
+    model_process_bytes: builtins.int
+    """Resident memory of the processes of ONNX models, in bytes, which `resident_bytes` excludes. Unset before 0.12."""
     @builtins.property
     def loaded_models(self) -> containers.RepeatedCompositeFieldContainer[models_pb2.LoadedModel]:
         """The models that are currently loaded."""
@@ -230,10 +233,11 @@ class WorkerStatus(message.Message):
         direct_load: builtins.float | None = ...,
         newer_models: abc.Iterable[models_pb2.LoadedModel] | None = ...,
         hardware_decoding_failed: builtins.bool = ...,
+        model_process_bytes: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "direct_load", b"direct_load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "device_bytes_reserved", b"device_bytes_reserved", "device_bytes_total", b"device_bytes_total", "device_bytes_used", b"device_bytes_used", "direct_load", b"direct_load", "draining", b"draining", "error_count", b"error_count", "hardware_decoding_failed", b"hardware_decoding_failed", "inflight_items", b"inflight_items", "item_count", b"item_count", "loaded_models", b"loaded_models", "newer_models", b"newer_models", "resident_bytes", b"resident_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "device_bytes_reserved", b"device_bytes_reserved", "device_bytes_total", b"device_bytes_total", "device_bytes_used", b"device_bytes_used", "direct_load", b"direct_load", "draining", b"draining", "error_count", b"error_count", "hardware_decoding_failed", b"hardware_decoding_failed", "inflight_items", b"inflight_items", "item_count", b"item_count", "loaded_models", b"loaded_models", "model_process_bytes", b"model_process_bytes", "newer_models", b"newer_models", "resident_bytes", b"resident_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__direct_load: _TypeAlias = typing.Literal["direct_load"]  # noqa: Y015
     _WhichOneofArgType__direct_load: _TypeAlias = typing.Literal["_direct_load", b"_direct_load"]  # noqa: Y015

@@ -104,6 +104,8 @@ async def test_poison_cancellation_eviction_and_a_killed_model_process(fleet, tm
     np.testing.assert_allclose(found[0], [*of_zoo, np.nan] * 8, rtol=1e-4)
     np.testing.assert_allclose(found[1], of_onnx * 50, rtol=1e-4)
     assert not fleet.codes
+    (worker,) = [each async for each in fleet.client.list_workers()]
+    assert worker.lanes == 8 and worker.model_process_bytes > 10e6
 
 
 async def test_a_hang(fleet):

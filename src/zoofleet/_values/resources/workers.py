@@ -135,6 +135,8 @@ class Worker:
         pool: the worker's pool.
         unused_gpus: the GPUs of its machine that were skipped as unusable, each with the reason and the remedy.
         hardware_decoding_failed: whether it decodes videos on the CPU for now, because the GPU's decoder has failed.
+        lanes: the batches that it computes at once: one per thread on a CPU. 0 before release 0.12.
+        model_process_bytes: resident memory of its ONNX models' processes, in addition to `resident_bytes`.
     """
 
     name: str
@@ -160,6 +162,8 @@ class Worker:
     pool: str = DEFAULT_POOL
     unused_gpus: tuple[str, ...] = ()
     hardware_decoding_failed: bool = False
+    lanes: int = 0
+    model_process_bytes: int = 0
 
     @classmethod
     def from_proto(cls, proto: fleet_pb2.Worker) -> Worker:
@@ -193,4 +197,6 @@ class Worker:
             unused_gpus=tuple(proto.unused_gpus),
             hardware_decoding_failed=status.hardware_decoding_failed,
             pool=proto.pool or DEFAULT_POOL,
+            lanes=proto.lanes,
+            model_process_bytes=status.model_process_bytes,
         )

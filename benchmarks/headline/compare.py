@@ -182,7 +182,7 @@ def zoofleet(
             default.run(sample)
             is_file = model in (*ONNX_MODELS, *TRAINED)  # which has no plan in the cache
             deadline = deadline or time.monotonic() + (0 if is_file else WARMING_SECONDS)
-        if model in (*ONNX_MODELS, *TRAINED) and python == Path(sys.executable):
+        if model in (*ONNX_MODELS, *TRAINED):
             await_openvino_trial(client, name, lambda: default.run(sample))
         found = zip((FAST, DEFAULT) if searches else (DEFAULT,), client.load_model(name).plans, strict=False)
         plans = "; ".join(

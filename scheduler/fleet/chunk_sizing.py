@@ -61,8 +61,8 @@ class Pace:
         self._item_seconds = item_seconds
         self._chunk_seconds = chunk_seconds
         self._chunk_items = chunk_items
-        self._min_items = min_inflight(lanes)
-        self._unmeasured_items = max(_UNMEASURED_ITEMS, self._min_items)
+        self._lanes = lanes
+        self._unmeasured_items = max(_UNMEASURED_ITEMS, min_inflight(lanes))
         self._costs: str | None = None
         self.crowded = "".join(f",{name}" for name, size in _weight_bytes().items() if size > free_bytes)
         """The builders whose weights exceed the worker's free memory, as `,name,name` for `claim.lua`."""
@@ -125,7 +125,8 @@ class Pace:
         unknown = sum(count for model, count in waiting.items() if model not in self._item_seconds)
         if unknown >= min(window, self._unmeasured_items):
             return True
-        return seconds > self._chunk_seconds and sum(waiting.values()) >= self._min_items
+        items = sum(waiting.values())
+        return seconds > self._chunk_seconds and items >= min_inflight(self._lanes, seconds / items)
 
 
 def expected_item_seconds(

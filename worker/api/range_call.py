@@ -251,7 +251,7 @@ class RangeCall:
         """Return the number of items that amounts to `_INFLIGHT_SECONDS` of device time, and fills all lanes."""
         costs = [self._pipeline.batcher.costs.of(task.model) for task in self._request.job.tasks]
         timed = round(_INFLIGHT_SECONDS / sum(costs)) if all(costs) else _UNMEASURED_INFLIGHT
-        return max(timed, min_inflight(self._pipeline.batcher.lane_count))
+        return max(timed, min_inflight(self._pipeline.batcher.lane_count, sum(costs) if all(costs) else 0.0))
 
     def _limit(self) -> int:
         stream_items = min(runner.stream_items for runner in self._runners)

@@ -24,8 +24,11 @@ _SHORT_SECONDS: Final = 0.02
 _LARGE_BATCH_ITEMS: Final = 16
 """Batch size from which `_LONG_SECONDS` is divided by 10, because still larger batches gain little and delay calls."""
 
-_TRIALS: Final = 5
-"""Full batches to run at a size before evaluating it. The first is not timed, because a new shape starts slowly."""
+_TRIALS: Final = 4
+"""Full batches to time at a size before evaluating it."""
+
+_TUNED_LANES: Final = 2
+"""The durations above are device time with up to this many lanes. More lanes must not make each batch longer."""
 
 _RETRY_BATCHES: Final = 256
 """Full batches after which the search restarts, because other load on the machine may have skewed the timings."""
@@ -59,7 +62,7 @@ class _Size:
     Attributes:
         most: the current batch size.
         count: the number of full batches that have run at this size.
-        seconds: the durations of those batches, except the first, while the size is being evaluated.
+        seconds: the durations of those batches, except the warm-ups, while the size is being evaluated.
         rates: the throughput of each size evaluated in this search.
         settled: whether the search has ended.
         ceiling: the cap on the batch size after an out-of-memory error; None if there is no cap.
@@ -114,9 +117,14 @@ class BatchSizes:
     whose slowest trial is within 5% of the larger sizes' fastest, so that noise does not keep batches small. A new
     input shape starts at the size last chosen for the same model and plan. An out-of-memory error lowers the size only
     temporarily, because its cause is often transient.
+
+    Args:
+        lanes: the batches that run at once. A new size starts slowly in each lane, so those batches are not timed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, lanes: int = 1) -> None:
+        self._warm_ups = max(lanes - 1, 1)
+        self._time_factor = max(lanes / _TUNED_LANES, 1)
         self._sizes: OrderedDict[Group, _Size] = OrderedDict()  # least recently used first
         self._settled: dict[tuple[str, Plan], int] = {}
 
@@ -132,7 +140,7 @@ class BatchSizes:
             group: the batch's model, plan and key.
             count: the number of items in the batch.
             limit: the upper bound on the batch size.
-            seconds: the batch's duration.
+            seconds: the batch's device time.
         """
         size = self._size(group)
         size.fitted(count)
@@ -145,9 +153,9 @@ class BatchSizes:
                 size.switch_to(size.most)
                 size.rates.clear()
             return
-        if size.count > 1:
-            size.seconds.append(max(seconds, 1e-9))
-        if size.count < _TRIALS:
+        if size.count > self._warm_ups:
+            size.seconds.append(max(seconds * self._time_factor, 1e-9))
+        if len(size.seconds) < _TRIALS:
             return
         good = size.judge()
         if min(size.seconds) < _SHORT_SECONDS:

@@ -47,9 +47,6 @@ _COMING_FRAMES: Final = 4
 _OVERTAKES: Final = 2.0
 """An interactive item overtakes bulk batches that take at least this many times its own single-thread duration."""
 
-_TUNED_LANES: Final = 2
-"""`BatchSizes` gets the device time of a CPU with this many lanes, so that batches do not grow with the cores."""
-
 
 @dataclass(frozen=True, slots=True)
 class _Call:
@@ -133,7 +130,7 @@ class Batcher:
         self._bytes = 0
         self._lock = threading.Lock()
         self._lanes = Lanes(transfer.lanes(threads), threads, self._lock, clock, capacity)
-        self._sizes = BatchSizes()
+        self._sizes = BatchSizes(self.lane_count)
         self._queue = DeviceQueue(
             self._sizes.most,
             fitting=self._lanes.fitting,
@@ -424,8 +421,7 @@ class Batcher:
             lane.finished_at = finished_at
             self.costs.ran(taken.group[0], len(taken.batch), seconds)
             self.measurements.ran(taken.batch, launched.began, now, seconds)
-            tuned_seconds = seconds * max(self.lane_count / _TUNED_LANES, 1)
-            self._sizes.ran(taken.group, len(taken.batch), self._lanes.fitting(taken.batch[0]), tuned_seconds)
+            self._sizes.ran(taken.group, len(taken.batch), self._lanes.fitting(taken.batch[0]), seconds)
             if not self._closed:  # closing has cleared the queue
                 self._queue.charge(taken, seconds)
 

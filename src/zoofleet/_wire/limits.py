@@ -73,9 +73,15 @@ def stream_window(lanes: int) -> int:
     return min(max(8 * lanes, STREAM_WINDOW), 8 * STREAM_WINDOW)
 
 
-def min_inflight(lanes: int) -> int:
-    """Return the items that keep a worker's lanes busy with a slow model: running, being decoded, and in transit."""
-    return 4 * lanes if lanes > FEW_LANES else 3
+def min_inflight(lanes: int, item_seconds: float = 0.0) -> int:
+    """Return the items that keep a worker's lanes busy: running, being decoded, and in transit.
+
+    That is four per lane, or up to 16 if they take at most two seconds, given the device time per item (0 if unknown).
+    With fewer, a lane's batches would stay small, which halves the speed of a model that waits for its weights.
+    """
+    if lanes <= FEW_LANES:
+        return 3
+    return max(4 * lanes, min(16 * lanes, int(2 / item_seconds) if item_seconds else 0))
 
 
 def item_too_large(size: int, limit: int) -> ItemTooLargeError:

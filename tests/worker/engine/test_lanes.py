@@ -170,6 +170,15 @@ def test_two_models_stay_within_the_threads_and_the_memory_and_faults_hit_only_t
     assert all(width <= threads and nbytes <= CAPACITY for width, nbytes in peaks)
 
 
+def test_slow_first_batches_in_each_lane_do_not_keep_batches_small():
+    sizes, group, seen = BatchSizes(8), ("alexnet@random", EXACT, ()), []
+    for _ in range(60):
+        seen.append(size := sizes.most(group))
+        page_faults = 0.3 * size if size > 2 and seen.count(size) < 8 else 0
+        sizes.ran(group, size, 8, (0.2 + 0.05 * size + page_faults) / 8)
+    assert sizes.most(group) == 8
+
+
 async def test_releasing_ends_the_threads_of_a_wide_batch():
     def thread_ids():
         return {each.id for each in psutil.Process().threads()}

@@ -35,6 +35,7 @@ from zoofleet.scheduler.jobs.upload import Upload
 from zoofleet.scheduler.jobs.validation import check_opening, check_request_id, check_tenant
 from zoofleet.scheduler.jobs.wait_reasons import WaitReasons
 from zoofleet.scheduler.manifests.client_listing import list_manifest
+from zoofleet.scheduler.queue.history import saved_position
 from zoofleet.scheduler.queue.job_reader import is_last_page
 from zoofleet.scheduler.queue.open_jobs import wrong_position
 from zoofleet.scheduler.queue.queue import Queue
@@ -382,7 +383,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
     ) -> jobs_pb2.ReleaseResultsResponse:
         async with aborting(context):
             job = await self._get(parse_job_name(request.name))
-            position = pages.decode_number("cursor", f"results {job.job_id}", request.cursor) if request.cursor else 0
+            position = saved_position("cursor", job.job_id, job.history, request.cursor)
             if not job.attaches_tensors:  # readers get tensors inline, and may read them again
                 await self._queue.attachments.release(job.job_id, position)
             return jobs_pb2.ReleaseResultsResponse()

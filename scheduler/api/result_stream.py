@@ -11,26 +11,20 @@ from typing import Any, Final
 import grpc.aio
 
 from zoofleet._outputs.attachments import attachments_of
-from zoofleet._wire import pages
 from zoofleet._wire.names import job_name, parse_job_name
 from zoofleet._wire.parts import completed, cut
 from zoofleet._wire.splice import splice, string_field
 from zoofleet._wire.task_indexes import TaskIndexes
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, StaleCursorError
 from zoofleet.scheduler.api.heartbeats import Heartbeat
 from zoofleet.scheduler.api.tenancy import check_own_job
 from zoofleet.scheduler.queue.attachments import CONCURRENT_READS
-from zoofleet.scheduler.queue.job_reader import is_last_page
+from zoofleet.scheduler.queue.history import FRAMES, MISSING, ResultCursor, common_end, saved_position
+from zoofleet.scheduler.queue.job_reader import entry_of, is_last_page
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import ENDED_EARLY, JobRecord, StoredResult
 from zoofleet.scheduler.video.api.result_frames import FrameReaders
 from zoofleet.v1 import jobs_pb2, vision_pb2
-
-_MISSING_PREFIX: Final = "c"
-"""The prefix of cursor positions in the missing results of a job that was cancelled or has failed."""
-
-_FRAME_PREFIX: Final = "f"
-"""The prefix of cursor positions that count the results of frames."""
 
 _LARGE_BYTES: Final = 64 * 1024
 """A frame's result above this size is sent at once, so that a step's flows or label maps are never all in memory."""
@@ -44,7 +38,7 @@ class _Page:
     """Consecutive results of a job, and the job's state when they were read.
 
     Attributes:
-        prefix: the prefix of the results' cursor positions: empty, or `_MISSING_PREFIX`.
+        prefix: the prefix of the results' cursor positions: empty, or `MISSING`.
     """
 
     job: JobRecord
@@ -77,14 +71,16 @@ class ResultStream:
         self._context = context
         self._wait = wait
         self._job_id = parse_job_name(request.name)
-        self._scope = f"results {self._job_id}"
+        self._history = ""
+        """The history of the log that the results so far come from."""
         self._heartbeat = Heartbeat()
         self._has_headers = self._has_waited = False
 
     async def run(self) -> None:
         """Serve the call to its end. Raises the errors that jobs.proto lists for `ReadResults`."""
         request = self._request
-        cursor = pages.decode("cursor", self._scope, request.cursor) if request.cursor else ""
+        cursor = ResultCursor.decode("cursor", self._job_id, request.cursor)
+        self._history = cursor.history
         # Released Python clients accept batches, and expect segments even of video files.
         job = await self._get() if request.frames or not request.accepts_batches else None
         if job is not None and (job.spec.video_count or (request.frames and job.spec.tasks[0].HasField("video"))):
@@ -94,14 +90,17 @@ class ResultStream:
         if request.require_success and (failure := _failure_of(job)):
             raise FailedPreconditionError(failure)
 
-    async def _send_items(self, cursor: str) -> JobRecord:
+    async def _send_items(self, cursor: ResultCursor) -> JobRecord:
         """Send the results of items after the cursor. Return the job's last state."""
-        if cursor.startswith(_FRAME_PREFIX):
+        if cursor.kind == FRAMES:
             raise InvalidArgumentError("the cursor is from a call with 'frames'; set 'frames' again", "cursor")
-        if cursor.startswith(_MISSING_PREFIX):
-            reading = self._missing_pages(await self._get(), self._number(cursor, _MISSING_PREFIX))
+        if cursor.kind == MISSING:
+            job = await self._get()
+            if job.history != cursor.history or not job.finished:
+                raise _stale(job)
+            reading = self._missing_pages(job, cursor.position)
         else:
-            reading = self._pages(self._number(cursor, ""))
+            reading = self._pages(cursor.position)
         async for page in reading:
             results = with_task_indexes(page.job, page.results)
             if page.prefix:
@@ -112,23 +111,29 @@ class ResultStream:
                 await self._send_with_files(page.job, results)
         return page.job
 
-    async def _send_frames(self, job: JobRecord, cursor: str) -> JobRecord:
+    async def _send_frames(self, job: JobRecord, cursor: ResultCursor) -> JobRecord:
         """Send the results of frames after the cursor. Return the job's last state."""
         if self._request.accepts_attachments:
             raise InvalidArgumentError("accepts_attachments is set for frames; accepted: one of them", "frames")
-        if cursor and not cursor.startswith(_FRAME_PREFIX):
+        if self._request.cursor and cursor.kind != FRAMES:
             raise InvalidArgumentError("the cursor is from a call without 'frames'; read from the start", "cursor")
-        sent = self._number(cursor, _FRAME_PREFIX)
-        reader = self._readers.take(job, sent)
+        sent = cursor.position
+        reader = self._readers.take(job, cursor)
         async for page in self._pages(reader.position):
             job = page.job
+            end = common_end(cursor.history, job.history)
             for stored in page.results:
+                is_common = job.history == cursor.history if page.prefix else entry_of(stored.position) <= end
+                if reader.count < sent and not is_common:
+                    raise _stale(job)
                 segment = vision_pb2.Result.FromString(stored.data)
                 if stored.position <= job.dropped_files and attachments_of(segment):
                     raise _dropped(job)
                 async for step in reader.add(segment, is_missing=bool(page.prefix)):
                     await self._send_step(job, step, sent)
                 reader.position = stored.position
+        if reader.count < sent and job.history != cursor.history:
+            raise _stale(job)
         if job.finished:
             async for step in reader.rest():
                 await self._send_step(job, step, sent)
@@ -144,9 +149,9 @@ class ResultStream:
                 continue
             plain.append(StoredResult(number, await self._queue.attachments.inlined(job, result)))
             if len(plain[-1].data) > _LARGE_BYTES:
-                await self._send_results(plain, _FRAME_PREFIX)
+                await self._send_results(plain, FRAMES)
                 plain = []
-        await self._send_results(plain, _FRAME_PREFIX)
+        await self._send_results(plain, FRAMES)
         if self._heartbeat.is_due:  # skipping the frames before the cursor can take long
             await self._send_heartbeat()
 
@@ -154,6 +159,11 @@ class ResultStream:
         """Yield at least one page of results after a position in the log, and then any that the job never got."""
         while True:
             job, results = await self._read(after)
+            if job.history != self._history:
+                if entry_of(after) > common_end(self._history, job.history):
+                    raise _stale(job)
+                self._history = job.history
+                continue  # a page takes several reads, so it may begin in the other history
             yield _Page(job, results)
             after = results[-1].position if results else after
             if is_last_page(results):
@@ -169,21 +179,21 @@ class ResultStream:
 
     async def _missing_pages(self, job: JobRecord, position: int) -> AsyncIterator[_Page]:
         """Yield at least one page of error results for the items that a job never ran because it ended early."""
-        yield _Page(job, (), _MISSING_PREFIX)
+        yield _Page(job, (), MISSING)
         if job.state not in ENDED_EARLY:
             return
         if position > job.places:
-            raise InvalidArgumentError(f"cursor position '{_MISSING_PREFIX}{position}' is not valid for this job")
+            raise InvalidArgumentError(f"cursor position '{MISSING}{position}' is not valid for this job")
         after: int | None = position
         while after is not None and after < job.places:
             results, after = await self._queue.read_missing(job, after)
-            yield _Page(job, results, _MISSING_PREFIX)
+            yield _Page(job, results, MISSING)
 
     async def _send_with_files(self, job: JobRecord, results: Sequence[StoredResult]) -> None:
         """Send some results. Attachments are sent before their result, or inlined if the client does not take them."""
         request, files, start = self._request, self._queue.attachments, 0
         has_saved = request.accepts_attachments and request.saved_cursor and job.output is None
-        saved = pages.decode_number("saved_cursor", self._scope, request.saved_cursor) if has_saved else 0
+        saved = saved_position("saved_cursor", job.job_id, job.history, request.saved_cursor) if has_saved else 0
         # Fail before sending any result. Otherwise a command would replace the folder that has the files' only copy.
         if job.output is None and results and max(saved, results[0].position - 1) < job.dropped_files:
             raise _dropped(job)
@@ -220,7 +230,10 @@ class ResultStream:
                 group, unread = [], {}
 
     async def _send_results(self, results: Sequence[StoredResult], prefix: str) -> None:
-        for response in _responses(results, self._scope, prefix, in_batches=self._request.accepts_batches):
+        def cursor_at(position: int) -> str:
+            return ResultCursor(prefix, position, self._history).encode(self._job_id)
+
+        for response in _responses(results, cursor_at, in_batches=self._request.accepts_batches):
             await self._send(response)
 
     async def _send_heartbeat(self) -> None:
@@ -250,16 +263,6 @@ class ResultStream:
         job = await self._queue.get(self._job_id)
         check_own_job(job)
         return job
-
-    def _number(self, position: str, prefix: str) -> int:
-        """Return the number in the position of the request's cursor, or 0 if the request has no cursor."""
-        if not self._request.cursor:
-            return 0
-        digits = position.removeprefix(prefix)
-        if not (digits.isascii() and digits.isdecimal() and len(digits) < 16):
-            shown = self._request.cursor[:80]
-            raise InvalidArgumentError(f"cursor {shown!r} is not a valid token for this list", "cursor")
-        return int(digits)
 
 
 def attached(job: JobRecord, stored: StoredResult) -> vision_pb2.Result | None:
@@ -295,6 +298,13 @@ def _failure_of(job: JobRecord) -> str:
     return ""
 
 
+def _stale(job: JobRecord) -> StaleCursorError:
+    return StaleCursorError(
+        f"Redis has lost results of {job_name(job.job_id)} that were already read, and they come again in another "
+        "order; read the job again without a cursor, and skip the items that you have"
+    )
+
+
 def _dropped(job: JobRecord) -> FailedPreconditionError:
     place = f"its output, {job.spec.output.uri}" if job.output else "the folder that a command has saved them to"
     return FailedPreconditionError(
@@ -304,14 +314,14 @@ def _dropped(job: JobRecord) -> FailedPreconditionError:
 
 
 def _responses(
-    results: Sequence[StoredResult], scope: str, prefix: str, *, in_batches: bool
+    results: Sequence[StoredResult], cursor_at: Callable[[int], str], *, in_batches: bool
 ) -> Iterator[jobs_pb2.ReadResultsResponse | bytes]:
-    """Yield responses for results, with cursor positions that begin with `prefix`. Batches are yielded as bytes."""
+    """Yield responses for results, given the cursor of each position. Batches are yielded as bytes."""
     envelope = jobs_pb2.ReadResultsResponse
     done = 0
 
     def cursor_after(count: int) -> str:
-        return pages.encode(scope, f"{prefix}{results[done + count - 1].position}")
+        return cursor_at(results[done + count - 1].position)
 
     def trailer(count: int) -> bytes:
         return string_field(envelope.CURSOR_FIELD_NUMBER, cursor_after(count))

@@ -61,6 +61,11 @@ _PAGE: Final = 4096
 """Bits of a job's bitmap that `read_missing` checks per page; a multiple of 8."""
 
 
+def entry_of(position: int) -> int:
+    """Return the position of the log entry that holds the result at a reader's position."""
+    return (position - _WITHIN) // _STEP_PLACES if position >= _WITHIN else position
+
+
 class JobReader:
     """Reads jobs and their results.
 

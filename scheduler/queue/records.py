@@ -185,6 +185,8 @@ class JobRecord:
     """Whether the output's writer applies `max_error_share`, to the job's new work, instead of the queue."""
     old_errors: int | None = None
     """`Job.old_error_count`. None until the output's writer has counted them."""
+    history: str = ""
+    """Where its result log has continued in another Redis primary; see `history.py`."""
     reported: bool = False
     is_open: bool = False
     """This and the following attributes are as in the message `Job`."""
@@ -251,6 +253,7 @@ class JobRecord:
             video_bytes=number(b"video_bytes"),
             is_judged_last=spec.HasField("max_error_share") and b"max_error_share" not in fields,
             old_errors=number(b"old_errors") if b"old_errors" in fields else None,
+            history=fields.get(b"history", b"").decode(),
             reported=bool(number(b"reported")),
         )
         if b"input" in fields:

@@ -47,7 +47,7 @@ Fields of job:{j}, in which {n} is a task's index (see also `JobRecord` and `Out
                       (serialized Task), model:{n} (queued name), weight (plain items that each item counts as, if not
                       1), trace (W3C traceparent), anchor (see anchors.py)
     State             state, paused, error and latest_error (serialized Status), and the times create, start, end and
-                      expire; reported (0 or 1), old_errors (see output_verdict.lua)
+                      expire; reported (0 or 1), old_errors (see output_verdict.lua), primary and history (see history.py)
     Counts            items, tasks, results (expected), committed, errors, left:{n} (missing results), extra_rows and
                       extra_errors (see `count_rows`), bytes (of items), result_bytes, archived (results moved out of
                       Redis), queued (items counted in the key `queued`), done_count (items skipped as already done, for

@@ -38,7 +38,8 @@
     │   └── InvalidWeightsError         a weight file with a wrong hash, wrong keys or shapes, or code inside
     ├── UnimplementedError
     ├── AbortedError                    lost a race; the work continues elsewhere
-    │   └── LeaseLostError
+    │   ├── LeaseLostError
+    │   └── StaleCursorError            Redis has lost results that were already read
     ├── InternalError
     │   ├── DeviceHungError             a batch timed out; the worker exits
     │   └── PoisonItemError             an item that crashed every worker that ran it
@@ -88,6 +89,7 @@ __all__ = [
     "RepeatedJobError",
     "ResourceExhaustedError",
     "SourceUnavailableError",
+    "StaleCursorError",
     "ThrottledError",
     "UnauthenticatedError",
     "UnavailableError",
@@ -356,6 +358,13 @@ class LeaseLostError(AbortedError):
     """A scheduler's lease on some work has expired or was taken over, so its results were not committed.
 
     This is detected by the lease's fencing token, which is no longer the current one.
+    """
+
+
+class StaleCursorError(AbortedError):
+    """Redis has lost results before a reader's cursor. Read the job from the start, and skip the known items.
+
+    The Python client and the commands do so by themselves.
     """
 
 

@@ -15,6 +15,7 @@ from zoofleet._video.footage.segment_items import span_of
 from zoofleet._video.tracking.frames_in_order import FrameMessage, FramesInOrder
 from zoofleet._wire.levels import tracking_level
 from zoofleet._wire.task_indexes import TaskIndexes
+from zoofleet.scheduler.queue.history import ResultCursor
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import vision_pb2
 
@@ -81,15 +82,15 @@ class FrameReaders:
     """Caches the readers of calls that ended before their job did, so that polling does not track all frames again."""
 
     def __init__(self) -> None:
-        self._cached: dict[tuple[str, int], FrameReader] = {}
+        self._cached: dict[tuple[str, str, int], FrameReader] = {}
 
-    def take(self, job: JobRecord, count: int) -> FrameReader:
-        """Return a reader for a client that has `count` frame results: a cached one, or else one at the start."""
-        return self._cached.pop((job.job_id, count), None) or FrameReader(job)
+    def take(self, job: JobRecord, cursor: ResultCursor) -> FrameReader:
+        """Return a reader for a client at a cursor: a cached one, or else one at the start."""
+        return self._cached.pop((job.job_id, cursor.history, cursor.position), None) or FrameReader(job)
 
     def keep(self, job: JobRecord, reader: FrameReader) -> None:
         """Cache a reader whose frame results have all been sent."""
-        self._cached[job.job_id, reader.count] = reader
+        self._cached[job.job_id, job.history, reader.count] = reader
         if len(self._cached) > _CACHED_READERS:
             del self._cached[next(iter(self._cached))]
 

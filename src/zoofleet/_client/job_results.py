@@ -10,13 +10,14 @@ from typing import Any
 import grpc.aio
 
 from zoofleet._client.connection import joined_results, responses
+from zoofleet._client.delivered import Delivered
 from zoofleet._client.retry import Backoff
 from zoofleet._outputs.attachments import FileJoiner, FilePart, deserializer
 from zoofleet._outputs.downloads import Downloads
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.limits import MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner
-from zoofleet.errors import PermissionDeniedError, UnavailableError, UnimplementedError
+from zoofleet.errors import DataLossError, PermissionDeniedError, StaleCursorError, UnavailableError, UnimplementedError
 from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc, vision_pb2
 
 
@@ -36,15 +37,29 @@ class ResultReader:
         )
 
     async def batches(self, backoff: Backoff) -> AsyncGenerator[list[vision_pb2.Result]]:
-        """Yield the results of each response as a list, and resume if the connection breaks."""
+        """Yield the results of each response as a list. Resume if the connection breaks, or Redis loses writes.
+
+        Raises:
+            DataLossError: the job has ended without some of the yielded results, because Redis has lost their items.
+        """
+        delivered = Delivered()
         while True:
             try:
                 async with aclosing(self._attempt(backoff)) as batches:
                     async for results in batches:
-                        yield results
-                return
+                        if new := delivered.take_new(results):
+                            yield new
+                break
+            except StaleCursorError:
+                self._request.cursor = ""
+                delivered.rewind()
             except UnavailableError as error:
                 await backoff.pause(error)
+        if delivered.unmatched_count and self._request.follow:
+            raise DataLossError(
+                f"Redis has lost writes, and {self._name} has ended without {delivered.unmatched_count} of the results "
+                "that were already read; discard them, and read the job again"
+            )
 
     async def _attempt(self, backoff: Backoff) -> AsyncGenerator[list[vision_pb2.Result]]:
         request, downloads = self._request, self._downloads

@@ -356,6 +356,8 @@ class JobsServicer(object):
         NOT_FOUND            no such job, or it was deleted meanwhile
         FAILED_PRECONDITION  the next result is only in the output or was released, because of its size or a quota;
         or, with `require_success`, the job has failed, was cancelled or has errors
+        ABORTED              Redis has lost results that the caller has read, and they come again in another order;
+        call without a cursor, and skip each `item_id`, `task_index` and `frame` that you have
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

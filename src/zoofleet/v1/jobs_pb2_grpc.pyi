@@ -202,6 +202,8 @@ class JobsStub:
       NOT_FOUND            no such job, or it was deleted meanwhile
       FAILED_PRECONDITION  the next result is only in the output or was released, because of its size or a quota;
                            or, with `require_success`, the job has failed, was cancelled or has errors
+      ABORTED              Redis has lost results that the caller has read, and they come again in another order;
+                           call without a cursor, and skip each `item_id`, `task_index` and `frame` that you have
     """
     ReleaseResults: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.ReleaseResultsRequest, _jobs_pb2.ReleaseResultsResponse]
     """Lets the cluster delete the attachments (large flows and label maps) that the caller has saved. After the first
@@ -393,6 +395,8 @@ class JobsAsyncStub(JobsStub):
       NOT_FOUND            no such job, or it was deleted meanwhile
       FAILED_PRECONDITION  the next result is only in the output or was released, because of its size or a quota;
                            or, with `require_success`, the job has failed, was cancelled or has errors
+      ABORTED              Redis has lost results that the caller has read, and they come again in another order;
+                           call without a cursor, and skip each `item_id`, `task_index` and `frame` that you have
     """
     ReleaseResults: _aio.UnaryUnaryMultiCallable[_jobs_pb2.ReleaseResultsRequest, _jobs_pb2.ReleaseResultsResponse]  # type: ignore[assignment]
     """Lets the cluster delete the attachments (large flows and label maps) that the caller has saved. After the first
@@ -671,6 +675,8 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
           NOT_FOUND            no such job, or it was deleted meanwhile
           FAILED_PRECONDITION  the next result is only in the output or was released, because of its size or a quota;
                                or, with `require_success`, the job has failed, was cancelled or has errors
+          ABORTED              Redis has lost results that the caller has read, and they come again in another order;
+                               call without a cursor, and skip each `item_id`, `task_index` and `frame` that you have
         """
 
     @_abc_1.abstractmethod

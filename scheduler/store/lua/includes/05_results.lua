@@ -17,11 +17,28 @@ end
 -- Caches the position of each job's last result during this script, which saves two commands per result.
 local positions = {}
 
--- Allocates the position of a job's next result. Positions also count the archived results, which have left the stream.
+-- Identifies the Redis primary that writes now. Its replication ID also changes if one process is promoted twice.
+local function primary_id()
+  local fields = redis.pcall('INFO', 'replication')
+  return string.sub(type(fields) == 'string' and string.match(fields, 'master_replid:(%w+)') or process_id(), 1, 8)
+end
+
+-- Records in a job's history if its log continues in another primary, which may lack results that readers have seen
+-- (see history.py). Returns the log's last position, which also counts the archived results.
+local function note_history(job)
+  local name, primary = key('job', job), primary_id()
+  local state, archived, before, history = unpack(redis.call('HMGET', name, 'state', 'archived', 'primary', 'history'))
+  local last = tonumber(archived or 0) + redis.call('XLEN', name .. ':results')
+  if state and before ~= primary then -- an upload has no state yet, and a job of an earlier release no primary
+    local entry = before and ' ' .. whole(last + 1) .. ':' .. primary or ''
+    redis.call('HSET', name, 'primary', primary, 'history', (history or '') .. entry)
+  end
+  return last
+end
+
+-- Allocates the position of a job's next result.
 local function next_position(job)
-  positions[job] = positions[job]
-    or tonumber(redis.call('HGET', key('job', job), 'archived') or 0) + redis.call('XLEN', key('job', job, 'results'))
-  positions[job] = positions[job] + 1
+  positions[job] = (positions[job] or note_history(job)) + 1
   return positions[job]
 end
 

@@ -79,6 +79,7 @@ local function finish(job, state, added)
   end
   local now = now_ms()
   redis.call('HSET', name, 'state', state, 'end', now, 'queued', 0)
+  positions[job] = positions[job] or note_history(job) -- the log may end before a reader's position
   count_bytes(tenant, added - bytes)
   redis.call('UNLINK', name .. ':items', name .. ':attempts', name .. ':parked', name .. ':retries', name .. ':postponed',
     name .. ':hosts')

@@ -176,7 +176,7 @@ local score = whole(sequence * JOB_STEP - priority * PRIORITY_STEP)
 local fields = {'spec', spec, 'tenant', tenant, 'priority', priority, 'ttl', ttl, 'state', token and RUNNING or QUEUED,
   'items', items, 'tasks', tasks, 'results', items * tasks, 'committed', 0, 'errors', 0, 'score', score,
   'bytes', bytes, 'result_bytes', result_bytes, 'create', now, 'request', request, 'queued', items,
-  'max_item_retries', retries}
+  'max_item_retries', retries, 'primary', primary_id()}
 
 local function set(field, value)
   fields[#fields + 1], fields[#fields + 2] = field, value

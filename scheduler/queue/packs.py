@@ -1,6 +1,6 @@
-"""Packs: files in the blob store that hold a batch of uploaded items, one after another.
+"""Packs: files in the blob store that hold consecutive uploaded items, one after another.
 
-A pack is named `{first}-{count}-{random}` after the indices of its batch, so that a script can tell from the job's
+A pack is named `{first}-{count}-{random}` after the indices that it spans, so that a script can tell from the job's
 results when to delete it. Redis has a reference in place of each item: a zero byte, and `{size}:{file}@{offset}`. A
 file with a single item is named `{index}-{random}`, and its reference has no offset.
 """
@@ -16,11 +16,14 @@ from typing import Any, Final
 from zoofleet.scheduler.queue.records import StagedItem
 
 PACK_BYTES: Final = 8 * 1024 * 1024
-"""A batch of appended items is stored once it has this many bytes. A larger item gets a file of its own."""
+"""A batch of appended items is stored once it has this many bytes."""
 
 MAX_PACK_BYTES: Final = 2 * PACK_BYTES
 
-_CACHED_PACKS: Final = 8
+_FILE_BYTES: Final = PACK_BYTES // 4
+"""Maximum bytes of a new pack. A batch's files are written concurrently, because buckets limit each request's rate."""
+
+_CACHED_PACKS: Final = 32
 _CACHE_SECONDS: Final = 30.0
 
 
@@ -31,20 +34,29 @@ def packed(
 
     `folder` is the job's folder in the blob store, and `first` the index of the batch's first item.
     """
-    pack, offset = f"{folder}/{first}-{len(items)}-{secrets.token_hex(8)}", 0
-    is_shared = sum(inline_bytes < item.size <= PACK_BYTES for item in items) > 1
-    placed, files = [], dict[str, list[bytes]]()
-    for index, item in enumerate(items, first):
-        if (size := item.size) <= inline_bytes:
-            placed.append(item)
-            continue
-        if is_shared and size <= min(PACK_BYTES, MAX_PACK_BYTES - offset):
-            file, location, offset = pack, f"{pack}@{offset}", offset + size
-        else:
-            file = location = f"{folder}/{index}-{secrets.token_hex(8)}"
-        files.setdefault(file, []).append(item.data)
-        placed.append(StagedItem(item.item_id, f"\0{size}:{location}".encode()))
+    placed, files = list(items), dict[str, list[bytes]]()
+    for places in _groups(items, inline_bytes):
+        span = f"-{places[-1] - places[0] + 1}" if len(places) > 1 else ""
+        file, offset = f"{folder}/{first + places[0]}{span}-{secrets.token_hex(8)}", 0
+        files[file] = [items[place].data for place in places]
+        for place in places:
+            item, location = items[place], f"{file}@{offset}" if span else file
+            placed[place] = StagedItem(item.item_id, f"\0{item.size}:{location}".encode())
+            offset += item.size
     return placed, files
+
+
+def _groups(items: Sequence[StagedItem], inline_bytes: int) -> list[list[int]]:
+    """Return the places in `items` of each file's items."""
+    groups, room = list[list[int]](), 0
+    for place, item in enumerate(items):
+        if item.size > inline_bytes:
+            if item.size > room:
+                groups.append([])
+                room = _FILE_BYTES
+            groups[-1].append(place)
+            room -= item.size
+    return groups
 
 
 def has_packs(items: Sequence[StagedItem]) -> bool:

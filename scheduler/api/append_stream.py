@@ -16,6 +16,7 @@ from zoofleet._wire.status import to_status
 from zoofleet.errors import InvalidArgumentError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.jobs.appender import Appender
+from zoofleet.scheduler.queue.open_jobs import NO_PRODUCER
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import jobs_pb2
@@ -53,10 +54,15 @@ class AppendStream:
         self._sender = f"{time.time_ns()}-{uuid.uuid4().hex}"
         self._writing = asyncio.Lock()
         self._has_ended = False
+        self._answers_pings = False
+        self._reading_since: float | None = None
 
     async def run(self, first: jobs_pb2.AppendItemsRequest) -> None:
         """Serve the call until the client ends it. Raises the errors of `AppendItems`."""
+        if first.producer:
+            await self._appender.identify(first.producer)
         await self._beat()
+        self._answers_pings = first.answers_pings
         tasks = [asyncio.create_task(self._receive(first)), asyncio.create_task(self._keep_alive())]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -93,8 +99,8 @@ class AppendStream:
     async def _next_request(self) -> Any:
         """Return the next message. If it does not come soon, store the waiting items first."""
         if (since := self._appender.batch_time) is None:
-            return await self._context.read()
-        reading = asyncio.ensure_future(self._context.read())
+            return await self._read()
+        reading = asyncio.ensure_future(self._read())
         try:
             await asyncio.wait([reading], timeout=_PAUSE_SECONDS)
             if not reading.done() or time.monotonic() > since + _BATCH_SECONDS:
@@ -102,6 +108,13 @@ class AppendStream:
             return await reading
         finally:
             reading.cancel()
+
+    async def _read(self) -> Any:
+        self._reading_since = time.monotonic()
+        try:
+            return await self._context.read()
+        finally:
+            self._reading_since = None
 
     async def _keep_alive(self) -> None:
         due = time.monotonic() + self._heartbeat_seconds
@@ -113,18 +126,30 @@ class AppendStream:
         raise UnavailableError("the scheduler is shutting down; continue in a new call")
 
     async def _beat(self) -> None:
-        if await self._queue.note_sender(self._job_id, self._sender, is_connected=True) is None:
-            raise await self._queue.not_open(self._job_id)
-        await self._respond(())
+        # A silent client's call is not ended, because a large message may be arriving over a slow link.
+        silence = 0 if self._reading_since is None else time.monotonic() - self._reading_since
+        is_connected = not self._answers_pings or silence < 2 * self._heartbeat_seconds
+        is_open = await self._queue.note_sender(self._job_id, self._sender, is_connected=is_connected) is not None
+        if not is_open:
+            if self._appender.job_position is None:
+                raise await self._queue.not_open(self._job_id)
+            await self._queue.note_producer(self._job_id, 0, NO_PRODUCER)  # raises unless items can still be repeated
+        await self._respond((), ping=self._answers_pings)
 
-    async def _respond(self, needed: Sequence[bool]) -> None:
+    async def _respond(self, needed: Sequence[bool], *, ping: bool = False) -> None:
         if self._has_ended:
             return
         async with self._writing:
             reason = self._appender.wait_reason
+            conflicts, self._appender.conflicts = self._appender.conflicts, []
             await self._context.write(
                 jobs_pb2.AppendItemsResponse(
-                    position=self._appender.position, needed=needed, wait_reason=to_status(reason) if reason else None
+                    position=self._appender.position,
+                    needed=needed,
+                    wait_reason=to_status(reason) if reason else None,
+                    job_position=self._appender.job_position,
+                    conflicts=conflicts,
+                    ping=ping,
                 )
             )
 

@@ -37,7 +37,7 @@ from zoofleet.scheduler.jobs.wait_reasons import WaitReasons
 from zoofleet.scheduler.manifests.client_listing import list_manifest
 from zoofleet.scheduler.queue.history import saved_position
 from zoofleet.scheduler.queue.job_reader import is_last_page
-from zoofleet.scheduler.queue.open_jobs import wrong_position
+from zoofleet.scheduler.queue.open_jobs import Advance, wrong_position
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import FINISHED, JobRecord
 from zoofleet.scheduler.store.store import Store
@@ -187,8 +187,19 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
             check_skipped(request.skipped)
             job = await self._get(parse_job_name(request.name))
             if job.is_open and job.spec.output.prune and not (request.incomplete or any(request.skipped.values())):
+                # No other producer may add items that the inventory lacks.
+                if request.producer:
+                    confirmed = Advance(request.producer, request.producer_position, request.producer_position)
+                    await self._queue.note_producer(job.job_id, request.position, confirmed)
+                    request.position, request.producer = job.append_position, ""
                 await self._store_inventory(job, request.position)
-            await self._queue.close_job(job.job_id, None if request.incomplete else request.position, request.skipped)
+            await self._queue.close_job(
+                job.job_id,
+                None if request.incomplete else request.position,
+                request.skipped,
+                request.producer,
+                request.producer_position,
+            )
             return await self._to_proto(await self._get(job.job_id))
 
     async def _store_inventory(self, job: JobRecord, position: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from typing import Final
 
 from zlib_ng import zlib_ng
@@ -16,7 +17,7 @@ from zoofleet.errors import AbortedError, InvalidArgumentError, ItemTooLargeErro
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.jobs.intake import Intake
 from zoofleet.scheduler.jobs.uploaded_files import FileChunks, is_video_file
-from zoofleet.scheduler.queue.open_jobs import Arrival, wrong_position
+from zoofleet.scheduler.queue.open_jobs import NO_PRODUCER, Advance, Arrival, wrong_position
 from zoofleet.scheduler.queue.packs import PACK_BYTES
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.quotas import upload_capacity
@@ -25,6 +26,8 @@ from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _BATCHES_PER_QUOTA: Final = 8
 """Batches are small enough for this many to fit into a quota, so that some can run while others arrive."""
+
+_MAX_PRODUCER_BYTES: Final = 64
 
 _POLL_SECONDS: Final = 0.1
 
@@ -42,7 +45,9 @@ class Appender:
         respond: sends a response to the client, given its `needed`.
 
     Attributes:
-        position: the job's position, as far as this call knows.
+        position: the position of the job or of the call's producer, as far as this call knows.
+        job_position: the job's position if the call has a producer, or else None.
+        conflicts: the producer's refused positions, which the next response must take.
         batch_time: when the oldest item arrived that is not stored yet, by `time.monotonic`. None if there is none.
         wait_reason: the quota for which a batch is waiting, if any.
     """
@@ -60,6 +65,9 @@ class Appender:
         self.position = job.append_position
         self.batch_time: float | None = None
         self.wait_reason: ZoofleetError | None = None
+        self.job_position: int | None = None
+        self.conflicts: list[int] = []
+        self._producer = ""
         self._queue = queue
         self._job = job
         self._respond = respond
@@ -74,22 +82,34 @@ class Appender:
         self._batch_bytes = 0
         self._warned: set[str] = set()
 
+    async def identify(self, producer: str) -> None:
+        """Make this the call of a producer. Raises the errors of `AppendItems`."""
+        if (size := len(producer.encode())) > _MAX_PRODUCER_BYTES:
+            raise InvalidArgumentError(f"producer has {size} bytes; accepted: {_MAX_PRODUCER_BYTES}", "producer")
+        self._producer = producer
+        self.job_position, self.position = await self._queue.note_producer(self._job.job_id, 0, Advance(producer))
+
     async def add(self, request: jobs_pb2.AppendItemsRequest) -> None:
         """Process the call's next message. Raises the errors of `AppendItems`."""
         if request.HasField("position"):
             if self._next not in (None, request.position):
                 raise wrong_position(self._job.job_id, request.position, self._next or 0)
             self._next = request.position
+            if self._producer:  # it repeats the items whose confirmations, and thus conflicts, it has missed
+                self.position = min(self.position, request.position)
+        take = self._compare if request.compare else self._add_item
         if request.HasField("offer"):
             await self._answer(request.offer.items)
         elif request.HasField("file"):
             self._joiner.finish()
             if (file := self._chunks.add(request.file, keep=True)) is not None:
-                await self._add_item(request.file.item_id, file)
+                await take(request.file.item_id, file)
         elif request.HasField("message"):
             self._chunks.check_complete()
             for item_id, item in self._joiner.take(request):
-                await self._add_item(item_id, item)
+                await take(item_id, item)
+        if request.flush:
+            await self.flush()
 
     def check_complete(self) -> None:
         """Raise InvalidArgumentError if the messages so far end within an item."""
@@ -107,6 +127,45 @@ class Appender:
             raise
 
     async def _flush(self, batch: Sequence[Arrival]) -> None:
+        refusal = None
+        if self._producer:
+            await self._store_by_id(batch)
+        else:
+            refusal = await self._store_by_position(batch)
+        for topic in self._intake.warnings.keys() - self._warned:
+            await self._queue.warn(self._job.job_id, topic, self._intake.warnings[topic])
+            self._warned.add(topic)
+        await self._respond(())
+        if refusal is not None:
+            raise refusal
+
+    async def _store_by_id(self, batch: Sequence[Arrival]) -> None:
+        """Store those of a producer's items that the job lacks, after the items of any other producer."""
+        job_id, since, end = self._job.job_id, batch[0].position or 0, self.job_position or 0
+        advance = Advance(self._producer, since, since + len(batch))
+        while True:
+            ids = [each.item.item_id for each in batch]
+            stamps = dict(zip(ids, await self._queue.stamps(job_id, ids), strict=True))
+            new, conflicts = list[Arrival](), []
+            for position, arrival in enumerate(batch, since):
+                if (stamp := stamps[arrival.item.item_id]) is None:
+                    new.append(replace(arrival, position=end + len(new)))
+                    stamps[arrival.item.item_id] = new[-1].stamp
+                elif not arrival.repeats(stamp):
+                    conflicts.append(position)
+            if not new:
+                end, _ = await self._queue.note_producer(job_id, end, advance)
+                break
+            try:
+                await self._store(new, advance)
+                break
+            except AbortedError:
+                end, _ = await self._queue.note_producer(job_id, end, replace(advance, reached=since))
+        self.position, self.job_position = advance.reached, end + len(new)
+        self.conflicts += conflicts
+        self._queue.counts.repeated_items += len(batch) - len(new)
+
+    async def _store_by_position(self, batch: Sequence[Arrival]) -> ZoofleetError | None:
         new, refusal = await self._new_among(batch)
         while new:
             try:
@@ -118,12 +177,7 @@ class Appender:
                 count, (new, refusal) = len(new), await self._new_among(batch)
                 if len(new) == count:
                     raise
-        for topic in self._intake.warnings.keys() - self._warned:
-            await self._queue.warn(self._job.job_id, topic, self._intake.warnings[topic])
-            self._warned.add(topic)
-        await self._respond(())
-        if refusal is not None:
-            raise refusal
+        return refusal
 
     async def _new_among(self, batch: Sequence[Arrival]) -> tuple[list[Arrival], ZoofleetError | None]:
         """Return the items that the job lacks, up to the first one whose id is taken, and that item's error."""
@@ -141,10 +195,10 @@ class Appender:
                 return list(new.values()), InvalidArgumentError(f"two items have the item_id {item_id[:80]!r}")
         return list(new.values()), None
 
-    async def _store(self, arrivals: Sequence[Arrival]) -> None:
+    async def _store(self, arrivals: Sequence[Arrival], advance: Advance = NO_PRODUCER) -> None:
         """Store a batch, waiting for as long as running items may free enough of the quotas."""
         deadline = time.monotonic() + _STUCK_SECONDS
-        while (full := await self._queue.append(self._job, arrivals)) is not None:
+        while (full := await self._queue.append(self._job, arrivals, advance)) is not None:
             if full.will_shrink:
                 deadline = time.monotonic() + _STUCK_SECONDS
             elif time.monotonic() > deadline:
@@ -161,6 +215,8 @@ class Appender:
             raise InvalidArgumentError(
                 f"position is not set before the call's first item; accepted: up to {self.position}", "position"
             )
+        if self._producer and not item_id:
+            raise InvalidArgumentError("an item has no item_id; accepted from a producer: items with IDs", "item_id")
         item_id = item_id or str(position)
         if self._job.spec.tasks[0].HasField("video") and is_video_file(item_id, item):
             raise InvalidArgumentError(
@@ -168,7 +224,8 @@ class Appender:
             )
         examined = await self._intake.examine(item_id, item, position)
         staged = StagedItem.of(item_id, item, self._max_item_bytes)
-        checksum = zlib_ng.crc32(staged.content)
+        whole = zlib_ng.crc32(staged.content)
+        checksum = _media_checksum(item, whole) if self._producer else whole
         if examined.done_reason:
             staged = StagedItem(item_id, b"")
         elif staged.size > max(self._capacity, self._inline_bytes):
@@ -177,11 +234,18 @@ class Appender:
             await self.flush()
         self._next, self.batch_time = position + 1, self.batch_time or time.monotonic()
         self._batch.append(
-            Arrival(staged, position, checksum, examined.done_reason, examined.is_counted, examined.inventory)
+            Arrival(staged, position, checksum, examined.done_reason, examined.is_counted, examined.inventory, whole)
         )
         self._batch_bytes += staged.size
         if len(self._batch) >= BATCH_ITEMS or self._batch_bytes >= PACK_BYTES:
             await self.flush()
+
+    async def _compare(self, item_id: str, item: vision_pb2.Item | ItemTooLargeError) -> None:
+        staged = StagedItem.of(item_id, item, self._max_item_bytes)
+        whole = zlib_ng.crc32(staged.content)
+        arrival = Arrival(staged, None, _media_checksum(item, whole), other_checksum=whole)
+        (stamp,) = await self._queue.stamps(self._job.job_id, [item_id])
+        await self._respond([not arrival.repeats(stamp)])
 
     def _too_large(self, staged: StagedItem) -> StagedItem:
         """Replace an item that can never fit into the quota by its error."""
@@ -204,3 +268,13 @@ class Appender:
         if done:
             await self._store(done)
         await self._respond(needed)
+
+
+def _media_checksum(item: vision_pb2.Item | ItemTooLargeError, default: int) -> int:
+    """Return a CRC-32 of an item's media, if any. A retry may change its deadline, or its file's path or time."""
+    if isinstance(item, ItemTooLargeError) or not item.media:
+        return default
+    checksum = 0
+    for media in item.media:
+        checksum = zlib_ng.crc32(media.SerializeToString(), checksum)
+    return checksum

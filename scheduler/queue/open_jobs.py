@@ -10,7 +10,7 @@ import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from zoofleet._wire.names import job_name
@@ -45,10 +45,11 @@ class Arrival:
     Attributes:
         item: the item. A skipped one needs only its id.
         position: its position. None if it was offered.
-        checksum: a CRC-32 of its content.
+        checksum: a CRC-32 of its content, or only of its media if a producer sent it.
         done_reason: why it is skipped. Empty if it runs.
         is_counted: whether a skipped item counts in `Job.skipped`, in which a video counts only once.
         inventory: its entries for the job's `Inventory`. None if its source is unknown.
+        other_checksum: for a producer's item, the checksum that it would have from another sender.
     """
 
     item: StagedItem
@@ -57,6 +58,13 @@ class Arrival:
     done_reason: str = ""
     is_counted: bool = True
     inventory: str | None = ""
+    other_checksum: int | None = None
+
+    def repeats(self, stamp: str | None) -> bool:
+        """Return whether the job has received this item with `stamp`, at any position, or has skipped it as done."""
+        if not stamp:
+            return stamp is not None and bool(self.done_reason)
+        return int(stamp.partition(":")[2], 16) in (self.checksum, self.other_checksum)
 
     @property
     def stamp(self) -> str:
@@ -72,6 +80,22 @@ class FullQuota:
     will_shrink: bool
 
 
+@dataclass(frozen=True, slots=True)
+class Advance:
+    """A producer's name, and its positions before and after a batch."""
+
+    producer: str = ""
+    since: int = 0
+    reached: int = 0
+
+
+NO_PRODUCER: Final = Advance()
+
+
+def _lost_items(job_id: str) -> AbortedError:
+    return AbortedError(f"{job_name(job_id)} lacks items that were confirmed")
+
+
 def wrong_position(job_id: str, given: int | None, expected: int) -> AbortedError:
     """Return the error for a position that is not the job's."""
     return AbortedError(f"position is {given}, but {job_name(job_id)} has {expected} items; accepted: {expected}")
@@ -84,6 +108,20 @@ class OpenJobs(Submission):
         """Record that the call `sender` lasts or has ended. Return the job's position, or None if it is not open."""
         position: int | None = await self._store.run("note_sender", job_id, sender, int(is_connected))
         return position
+
+    async def note_producer(self, job_id: str, position: int, advance: Advance) -> tuple[int, int]:
+        """Advance a producer without adding items. Return the job's position and the producer's.
+
+        Raises:
+            AbortedError: the job has fewer than `position` items, or lacks earlier items of the producer.
+            FailedPreconditionError: the job is not open, and has no receipts.
+        """
+        answer = await self._store.run("note_producer", job=job_id, position=position, **asdict(advance))
+        if answer is None:
+            raise await self.not_open(job_id)
+        if answer[0] < position or answer[1] < advance.reached:
+            raise _lost_items(job_id)
+        return answer[0], answer[1]
 
     async def stamps(self, job_id: str, item_ids: Sequence[str]) -> list[str | None]:
         """Return the `Arrival.stamp` with which an open job has received each of these ids, or None."""
@@ -98,7 +136,9 @@ class OpenJobs(Submission):
             data += b"".join(receipt.partition(b" ")[2] for receipt in page.values())
         return None if _NO_SOURCE.encode() in data else bytes(data)
 
-    async def append(self, job: JobRecord, arrivals: Sequence[Arrival]) -> FullQuota | None:
+    async def append(
+        self, job: JobRecord, arrivals: Sequence[Arrival], advance: Advance = NO_PRODUCER
+    ) -> FullQuota | None:
         """Store either consecutive items or offered ones, all or none. Return None if they were stored.
 
         Raises:
@@ -114,16 +154,20 @@ class OpenJobs(Submission):
         *preferred, limit = self._blobs.inline_limits(items, is_bulk=True)
         for smaller in preferred:
             with suppress(UnavailableError, PermissionDeniedError):
-                full = await self._append(job, arrivals, smaller)
+                full = await self._append(job, arrivals, smaller, advance)
                 if full is None or full.will_shrink:
                     return full
-        return await self._append(job, arrivals, limit)
+        return await self._append(job, arrivals, limit, advance)
 
-    async def close_job(self, job_id: str, position: int | None, skipped: Mapping[str, int]) -> None:
+    async def close_job(
+        self, job_id: str, position: int | None, skipped: Mapping[str, int], producer: str = "", reached: int = 0
+    ) -> None:
         """End a job's input after `position` items, or as incomplete for None. Raises as `append` does."""
         counts = json.dumps(dict(skipped))  # even a count of 0 marks the job as a second run
         given = "" if position is None else position
-        answer = await self._store.run("close", job=job_id, position=given, skipped=counts, empty=_NO_ITEMS)
+        answer = await self._store.run(
+            "close", job=job_id, position=given, skipped=counts, empty=_NO_ITEMS, producer=producer, reached=reached
+        )
         await self._check(job_id, position, answer)
         self.counts.skipped.update(dict(skipped))
 
@@ -135,7 +179,9 @@ class OpenJobs(Submission):
             f"{job_name(job_id)} accepts no more items, because it {ending if job.ended_early else 'is closed'}"
         )
 
-    async def _append(self, job: JobRecord, arrivals: Sequence[Arrival], inline_bytes: int) -> FullQuota | None:
+    async def _append(
+        self, job: JobRecord, arrivals: Sequence[Arrival], inline_bytes: int, advance: Advance
+    ) -> FullQuota | None:
         config, tenant, position = self._config, job.spec.tenant, arrivals[0].position
         items = [each.item for each in arrivals if not each.done_reason]
         blob_bytes = sum(item.size for item in items if item.size > inline_bytes)
@@ -158,6 +204,7 @@ class OpenJobs(Submission):
                 "append",
                 *self._staging(int(answer[1]), placed, "", config.max_manifest_items),
                 **batch,
+                **asdict(advance),
                 taken=0 if position is None else len(arrivals),
                 receipts=json.dumps(list(map(_receipt, arrivals))),
                 blob_bytes=blob_bytes,
@@ -189,6 +236,8 @@ class OpenJobs(Submission):
             raise await self.not_open(job_id)
         if answer[0] == b"MOVED":
             raise wrong_position(job_id, position, int(answer[1]))
+        if answer[0] == b"LOST":
+            raise _lost_items(job_id)
         if answer[0] == b"LONG":
             most = self._config.max_manifest_items
             raise ResourceExhaustedError(f"the job has more than {most} items (--max-manifest-items); split it")

@@ -44,6 +44,7 @@ class Counts:
         stalls: stalls that the watchdog found, by kind.
         table_commits: commits to Delta tables, by outcome: `committed` or `conflict`.
         appended_items: items that were added to open jobs.
+        repeated_items: items of producers whose ids an open job already had.
         append_wait_seconds: the time for which their senders have waited for space.
         table_rows, part_rows: rows removed from tables and from folders of parts, by reason: `replaced` or `pruned`.
         table_bytes: the size of the data files that those commits added.
@@ -70,6 +71,7 @@ class Counts:
     table_commits: Counter[str] = field(default_factory=Counter)
     table_rows: Counter[str] = field(default_factory=Counter)
     appended_items: int = 0
+    repeated_items: int = 0
     append_wait_seconds: float = 0.0
     part_rows: Counter[str] = field(default_factory=Counter)
     table_bytes: int = 0

@@ -14,7 +14,8 @@ Jobs:
                                 cursor. For ranges of videos, handover:{name} -> the handover's data, and awaits:{name}
                                 -> the index of the range that waits for it. For uploaded video files, video:{position}
                                 and chunk:{position}:{number} (see uploaded_videos.py). For an open job, id:{hash} ->
-                                an item's receipt (see open_jobs.py). [Job finishes, upload expires]
+                                an item's receipt (see open_jobs.py), and producer:{name} -> its position. [Job
+                                finishes, upload expires; with job:{j} if it succeeds and has `keeps_receipts`]
     job:{j}:ids         list    Item ids by index, or the ids of uploaded video files. [With job:{j}, upload expires]
     job:{j}:window      list    Replaces `ids` in a manifest job: the ids from index `base` on. [With job:{j}]
     job:{j}:seen        set     Item ids of an upload, to detect duplicates. [Upload is published or expires]
@@ -47,7 +48,7 @@ Fields of job:{j}, in which {n} is a task's index (see also `JobRecord` and `Out
                       (serialized Task), model:{n} (queued name), weight (plain items that each item counts as, if not
                       1), trace (W3C traceparent), anchor (see anchors.py)
     State             state, paused, error and latest_error (serialized Status), and the times create, start, end and
-                      expire; reported (0 or 1), old_errors (see output_verdict.lua), primary and history (see history.py)
+                      expire; reported (0 or 1), old_errors (see output_verdict.lua), primary, history (history.py)
     Counts            items, tasks, results (expected), committed, errors, left:{n} (missing results), extra_rows and
                       extra_errors (see `count_rows`), bytes (of items), result_bytes, archived (results moved out of
                       Redis), queued (items counted in the key `queued`), done_count (items skipped as already done, for
@@ -65,7 +66,8 @@ Fields of job:{j}, in which {n} is a task's index (see also `JobRecord` and `Out
                       tail and last (SHA-1 and id of the last item), hindrance (serialized Status of a read error)
     Output            output:rule (`PartRule`), output:folder, output:cursor (start of the next part), output:parts,
                       output:written (results in the parts), output:wanted (results needed for the next part),
-                      output:due (time at which a smaller part is written), output:token (the writer's fencing token),
+                      output:due (time at which a smaller part is written), output:cut (log position at which that part
+                      ends), output:token (the writer's fencing token),
                       output:error (serialized Status), output:since (time of the first failure), output:end (time),
                       output:pruned and output:replaced (rows), output:warning (why no rows were pruned), output:notes
                       (warnings, one per line), output:coded (as access:coded), output:marked (see folder_marks.py)
@@ -122,6 +124,7 @@ Blob store and custom weights:
     blobs:store         string  The name of this Redis's folder in the blob store.
     blobs:held          hash    items/{folder} or results/{j} -> tenant:bytes of that folder. [With the job]
     blobs:letters       hash    Folder or file of items -> number of dead letters that refer to it. [At 0]
+    blobs:copies        zset    Dead letters whose items are still in their jobs' files, by time. [Item is copied]
     blobs:bytes         hash    Tenant -> bytes in the blob store. [At 0]
     blobs:due           zset    Jobs with results to archive, by time. [Results are archived]
     blobs:trash         zset    Files and folders to delete, by time. [They are deleted]

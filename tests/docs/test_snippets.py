@@ -30,6 +30,7 @@ RUN: Final = {
     "docs/cameras.md": "tests/docs/test_cameras.py",
     "docs/clients.md#generated-stubs": "tests/cluster/test_proxies.py",
     "docs/clients.md#open-jobs": "tests/scheduler/jobs/test_open_jobs.py",
+    "docs/clients.md#consume-a-queue": "tests/scheduler/jobs/test_producers.py",
     "docs/clients.md#http-and-curl": "tests/cluster/test_http.py",
     "docs/clients.md#nodejs": "tests/cluster/test_ecosystem.py",
     "docs/clients.md#triton-and-kserve": "tests/cluster/test_open_inference.py",

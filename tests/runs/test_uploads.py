@@ -151,16 +151,6 @@ def test_an_exception_keeps_the_results_and_prevents_success(client):
     assert (state.state, state.committed_count, state.error_count) == (JobState.CANCELLED, 1, 0)
 
 
-def test_a_caught_error_prevents_success_too(client):
-    with (
-        pytest.raises(FailedPreconditionError, match="lacks items"),
-        client.open_job(CLASSIFIER) as job,
-        pytest.raises(InvalidArgumentError, match="twice"),
-    ):
-        job.append([Item(RED, "twice")] * 2)
-    assert ended(client, job.name).state is JobState.CANCELLED
-
-
 def restore_later(link, seconds):
     def restore():
         block_until(link.is_down, "the outage")

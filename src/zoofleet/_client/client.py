@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Itera
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from queue import SimpleQueue
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 from weakref import WeakSet
@@ -20,6 +21,7 @@ from weakref import WeakSet
 from zoofleet._client.async_client import AsyncClient
 from zoofleet._client.forks import forks
 from zoofleet._client.incomplete import relayed_warnings
+from zoofleet._client.input_threads import Steps, callers_steps, serve
 from zoofleet._client.items import ItemSource
 from zoofleet._client.open_job import AsyncOpenJob
 from zoofleet._outputs.downloads import Downloads
@@ -99,11 +101,12 @@ class _LoopThread:
             await asyncio.wait(ending, timeout=1.0)
 
     @relayed_warnings()
-    def run(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    def run(self, work: Callable[[], Coroutine[Any, Any, _T]], *, reads_input: bool = False) -> _T:
         """Run a coroutine on the loop and return its result, or raise its exception. Ctrl-C cancels the coroutine.
 
         Args:
             work: creates the coroutine. It is called in the loop's thread.
+            reads_input: whether the calling thread reads the coroutine's iterable of items meanwhile.
 
         Raises:
             FailedPreconditionError: the interpreter is about to exit, so the loop has ended, or a fork broke gRPC.
@@ -112,8 +115,10 @@ class _LoopThread:
         loop = self._running()
         future: concurrent.futures.Future[_T] = concurrent.futures.Future()
         tasks: list[asyncio.Task[_T]] = []
+        steps: Steps | None = SimpleQueue() if reads_input else None
 
         def begin() -> None:
+            callers_steps.set(steps)
             try:
                 tasks.append(loop.create_task(work()))
             except Exception as error:  # noqa: BLE001 - raised in the caller, as for wrong arguments
@@ -131,6 +136,9 @@ class _LoopThread:
         # loop runs in order.
         try:
             loop.call_soon_threadsafe(begin)
+            if steps is not None:
+                future.add_done_callback(lambda _: steps.put(None))
+                serve(steps, Exception)
             while WINDOWS and not future.done():  # on Windows, Ctrl-C does not interrupt a blocking wait
                 with suppress(TimeoutError):
                     future.exception(timeout=0.1)
@@ -240,8 +248,12 @@ def _blocking(method: Callable[..., Any]) -> Callable[..., Any]:
         return await made if isinstance(made, Coroutine) else made
 
     def call(self: Client, /, *args: Any, **kwargs: Any) -> Any:
+        if "names" in signature.parameters:  # a generator of names would otherwise run on the loop
+            args, kwargs = tuple(map(_listed, args)), {name: _listed(value) for name, value in kwargs.items()}
         with _thread.calling():
-            result = _thread.run(partial(begin, self._client, args, kwargs))
+            result = _thread.run(
+                partial(begin, self._client, args, kwargs), reads_input=method.__name__ == "create_job"
+            )
             if isinstance(result, AsyncVideoAnalysis):
                 return VideoAnalysis(result)
             if isinstance(result, AsyncOpenJob):
@@ -255,12 +267,17 @@ def _blocking(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def _listed(value: object) -> object:
+    return list(value) if isinstance(value, Iterator) else value
+
+
 class Client:
     """A connection to a Zoofleet scheduler, or to a single worker, which serves only `Vision` and `Models`.
 
     Calls that fail because the server cannot be reached are retried with backoff. All methods may be called
     from several threads at once. Iterators fetch results as they are read; closing an iterator, or leaving its loop,
-    ends its call. Iterables of items are read in a thread of the client.
+    ends its call. `create_job` and `OpenJob.append` read their items in the calling thread. `stream` reads them in one
+    thread of its own, so that results arrive while the input waits.
 
         with Client() as client:
             print(client.classify("cat.jpg", model="resnet50").categories[0])
@@ -408,7 +425,7 @@ class Client:
 class OpenJob:
     """A job that accepts items while it runs. `Client.open_job` returns it, for use in a `with` statement.
 
-    Entering the block opens the job, and leaving it closes the job. After an exception in the block or in `append`, the
+    Entering the block opens the job, and leaving it closes the job. If an exception leaves the block, the
     job runs the items that it has, and ends as CANCELLED.
     """
 
@@ -428,7 +445,8 @@ class OpenJob:
 
     def append(self, items: Iterable[ItemSource] | str | os.PathLike[str] | Videos) -> None:
         """Add items to the job, and return once the cluster has stored them all. See `AsyncOpenJob.append`."""
-        on_loop(partial(self._job.append, items))
+        with _thread.calling():
+            _thread.run(partial(self._job.append, items), reads_input=True)
 
     def __enter__(self) -> Self:
         on_loop(self._job.__aenter__)

@@ -10,6 +10,8 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Container, I
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final, TypeAlias, TypeVar
 from uuid import UUID
@@ -18,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
+from zoofleet._client.input_threads import InputThread
 from zoofleet._client.pil_images import encode_image
 from zoofleet._client.skip_done import Skipper
 from zoofleet._media.image.pixels import from_array
@@ -231,7 +234,7 @@ def read_file(path: Path) -> bytes:
 class ItemReader:
     """Reads a caller's items with bounded read-ahead, and makes each available as soon as it has been read.
 
-    A synchronous iterable is read in a thread, several items at a time if the read-ahead allows, because a thread
+    A synchronous iterable is read in one thread, several items at a time if the read-ahead allows, because a thread
     switch costs more than reading a small item.
 
     Args:
@@ -260,7 +263,9 @@ class ItemReader:
             raise InvalidArgumentError(f"items of type {type(sources).__name__}; accepted: an iterable of items")
         self.ready: deque[tuple[str, vision_pb2.Item | ZoofleetError]] = deque()
         """Items that have been read but not consumed: each one's id, with its message or the error from reading it."""
-        self._source = aiter(sources) if isinstance(sources, AsyncIterable) else iter(sources)
+        self._source = aiter(sources) if isinstance(sources, AsyncIterable) else _lazily(sources)
+        self._is_at_hand = isinstance(sources, list | tuple) and len(sources) == 1 and _is_at_hand(sources[0])
+        self._thread = InputThread()
         self._loop = asyncio.get_running_loop()
         self._limit = limit
         self._skipper = skipper
@@ -304,6 +309,7 @@ class ItemReader:
     async def close(self) -> None:
         """Stop reading, and cancel any read in progress."""
         self._is_closed = True
+        self._thread.close()
         if self._filling is not None:
             self._filling.cancel()
             await asyncio.gather(self._filling, return_exceptions=True)
@@ -311,8 +317,10 @@ class ItemReader:
     async def _fill(self, most: int) -> None:
         if isinstance(self._source, AsyncIterator):
             await self._read_async(self._source, most)
+        elif self._is_at_hand:
+            self._read(self._source, most)
         else:
-            await asyncio.to_thread(self._read, self._source, most)
+            await self._thread.run(partial(self._read, self._source, most))
 
     async def _read_async(self, source: AsyncIterator[ItemSource | vision_pb2.Item], most: int) -> None:
         """Read items from an async iterator into `ready`, until `most` items or at least 2 MiB have been read.
@@ -400,6 +408,11 @@ class ItemReader:
     def _wake(self) -> None:
         self._is_waking = False
         self._changed.set()
+
+
+def _lazily(sources: Iterable[_Media]) -> Iterator[_Media]:
+    """Return an iterator that calls `iter(sources)` only in the thread that reads it, and never closes `sources`."""
+    return chain.from_iterable([sources])
 
 
 def taken_from(reader: ItemReader, most: int | None = None) -> Iterator[vision_pb2.Item]:

@@ -24,7 +24,7 @@ from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc, vision_pb2
 
 Sources: TypeAlias = Iterable[ItemSource | vision_pb2.Item]
 
-_MAX_RESTARTS: Final = 5
+MAX_RESTARTS: Final = 5
 """Maximum times that one input is read again because the job lacks confirmed items."""
 
 _ABANDON_SECONDS: Final = 3.0
@@ -70,9 +70,10 @@ class JobFeed:
         skipper: Skipper,
         max_item_bytes: int,
         retry_timeout: float,
+        producer: str = "",
     ) -> None:
         self.job = job
-        self.stream = AppendStream(stub, job.name, job.append_position, retry_timeout)
+        self.stream = AppendStream(stub, job.name, 0 if producer else job.append_position, retry_timeout, producer)
         self.read_count = job.append_position
         self._stub = stub
         self._skipper = skipper
@@ -80,6 +81,12 @@ class JobFeed:
         self._retry_timeout = retry_timeout
         self._declined_count = 0
         self._read_offset = 0
+
+    @property
+    def position(self) -> int:
+        """The number of the job's items that are confirmed."""
+        stream = self.stream
+        return max(stream.job_position, self.job.append_position) if stream.producer else stream.position
 
     @property
     def settled_count(self) -> int:
@@ -104,7 +111,7 @@ class JobFeed:
         """
         start, first = (0, 0) if is_whole else (self.stream.position, self.read_count)
         counts, offers = self._skipper.counts.copy(), is_whole and bool(self.job.skip_done or self.stream.position)
-        for restarts in range(_MAX_RESTARTS + 1):
+        for restarts in range(MAX_RESTARTS + 1):
             self._set_read_count(first)
             self._skipper.counts = counts.copy()
             try:
@@ -116,20 +123,29 @@ class JobFeed:
                 return
             except AbortedError as error:
                 position = (await self._current()).append_position
-                if isinstance(items, Iterator | AsyncIterable) or position < start or restarts == _MAX_RESTARTS:
-                    raise _lost(error) from None
+                if isinstance(items, Iterator | AsyncIterable) or position < start or restarts == MAX_RESTARTS:
+                    raise lost(error) from None
                 await self.stream.stop()
                 self.stream, offers = AppendStream(self._stub, self.job.name, position, self._retry_timeout), True
 
     async def close(self) -> None:
         """End the job's input. Raises DataLossError if the job lacks confirmed items."""
-        position, skipped = self.stream.position, self._skipper.counts
-        request = jobs_pb2.CloseJobRequest(name=self.job.name, position=position, skipped=skipped)
+        request = jobs_pb2.CloseJobRequest(name=self.job.name, position=self.position, skipped=self._skipper.counts)
+        if self.stream.producer:
+            request.producer, request.producer_position = self.stream.producer, self.stream.position
         try:
             self.job = await self._call(self._stub.CloseJob, request)
         except AbortedError as error:
-            raise _lost(error) from None
+            raise lost(error) from None
         await self.stream.stop()
+
+    async def reopen(self) -> bool:
+        """Return whether the job is open, as it is if Redis has lost its end. If so, prepare to send it all again."""
+        if (job := await self._current()).open:
+            await self.stream.stop()
+            self.job, self.stream = job, AppendStream(self._stub, job.name, job.append_position, self._retry_timeout)
+            self._skipper.restart()
+        return job.open
 
     async def abandon(self) -> None:
         """Close the job as incomplete. If the scheduler is unavailable, it abandons the job later by itself."""
@@ -210,5 +226,5 @@ class JobFeed:
                 await backoff.pause(UnavailableError(OLDER_SCHEDULER))
 
 
-def _lost(error: AbortedError) -> DataLossError:
+def lost(error: AbortedError) -> DataLossError:
     return DataLossError(f"{error}. Redis has lost items, or another client appends to the job; submit it again")

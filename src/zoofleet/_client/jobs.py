@@ -31,6 +31,7 @@ from zoofleet._client.items import (
 from zoofleet._client.job_feed import Draft, JobFeed
 from zoofleet._client.job_results import ResultReader
 from zoofleet._client.open_job import AsyncOpenJob
+from zoofleet._client.producer import Producer
 from zoofleet._client.resumption import OtherItemsError, Resumption
 from zoofleet._client.retry import Backoff, note_obstacle, within_timeout
 from zoofleet._client.skip_done import Skipper, read_done, split_outputs
@@ -259,8 +260,8 @@ class JobsCalls(WeightsCalls):
             with client.open_job(["resnet50"]) as job:
                 job.append(photos())
 
-        Its results can be read meanwhile. Leaving the block closes the job, which then finishes by itself. After an
-        exception, the job runs the items that it has, and ends as CANCELLED.
+        Its results can be read meanwhile. Leaving the block closes the job, which then finishes by itself. If an
+        exception leaves the block, the job runs the items that it has, and ends as CANCELLED.
 
         Args:
             tasks: 1 to 8 tasks; each runs on every item. With a `VideoTask`, the job takes `Videos`.
@@ -270,7 +271,9 @@ class JobsCalls(WeightsCalls):
             deadline: as in `create_job`.
             max_error_share: as in `create_job`.
             max_item_retries: as in `create_job`.
-            request_id: a UUID. A second call with the same one continues the first call's job after its `position`.
+            request_id: a UUID. A second call with the same one continues the first call's job. Append either the
+                same input again, or only the items after `position`. Without ids, an input counts as repeated if it
+                starts with the job's first item and you have not read `position`.
             output: as in `create_job`.
             pool: as in `create_job`.
             skip_done: as in `create_job`.
@@ -287,7 +290,7 @@ class JobsCalls(WeightsCalls):
         if not 0 <= estimated_item_count < 2**63:
             raise InvalidArgumentError(f"estimated_item_count is {estimated_item_count}; accepted: 0 to 2**63 - 1")
 
-        async def opener() -> tuple[Draft, JobFeed]:
+        async def opener() -> tuple[Draft, Producer]:
             items = Videos([]) if any(isinstance(task, VideoTask) for task in given) else ()
             draft = await self._draft(
                 items,
@@ -305,7 +308,8 @@ class JobsCalls(WeightsCalls):
                 run_key=run_key,
             )
             request = jobs_pb2.OpenJobRequest(spec=draft.spec, estimated_item_count=estimated_item_count)
-            return draft, await self._feed(draft, await self._open(draft, request))
+            job, limits = await self._open(draft, request), await self.get_upload_limits()
+            return draft, Producer(self._jobs, job, draft.skipper, limits.max_item_bytes, self._retry_timeout)
 
         return AsyncOpenJob(opener)
 

@@ -10,7 +10,8 @@ from types import TracebackType
 from typing import Final, Self
 
 from zoofleet._client.items import ItemSource, Manifest, Uri, url_as_uri
-from zoofleet._client.job_feed import Draft, JobFeed
+from zoofleet._client.job_feed import Draft
+from zoofleet._client.producer import Producer
 from zoofleet._video.client.video_segments import Videos
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, ZoofleetError
 
@@ -21,15 +22,14 @@ _DRAIN_SECONDS: Final = 5.0
 class AsyncOpenJob:
     """A job that accepts items while it runs. `AsyncClient.open_job` returns it, for use with `async with`.
 
-    Entering the block opens the job, and leaving it closes the job. After an exception in the block or in `append`, the
+    Entering the block opens the job, and leaving it closes the job. If an exception leaves the block, the
     job runs the items that it has, and ends as CANCELLED.
     """
 
-    def __init__(self, opener: Callable[[], Awaitable[tuple[Draft, JobFeed]]]) -> None:
+    def __init__(self, opener: Callable[[], Awaitable[tuple[Draft, Producer]]]) -> None:
         self._opener = opener
-        self._opened: tuple[Draft, JobFeed] | None = None
-        self._appending = asyncio.Lock()
-        self._is_incomplete = False
+        self._opened: tuple[Draft, Producer] | None = None
+        self._sending_videos = asyncio.Lock()
 
     @property
     def name(self) -> str:
@@ -39,7 +39,9 @@ class AsyncOpenJob:
     @property
     def position(self) -> int:
         """The number of appended items that the cluster has confirmed. A video counts once per segment."""
-        return self._parts()[1].stream.position
+        feed = self._parts()[1]
+        feed.knows_position |= feed.read_count == feed.job.append_position
+        return feed.position
 
     async def append(
         self, items: Iterable[ItemSource] | AsyncIterable[ItemSource] | str | os.PathLike[str] | Videos
@@ -49,36 +51,40 @@ class AsyncOpenJob:
         Each item is sent as soon as `items` yields it. A full quota slows the call down. If the connection breaks, the
         call resumes after the stored items, even with a generator.
 
+        Many threads or tasks may append at once. An item whose id and media the job already has is not added again.
+        After an error, the job may have some of the call's items, and stays usable unless Redis has lost items.
+
         Args:
-            items: as in `create_job`, but no manifest. An item without an id is named by its position in the job.
+            items: as in `create_job`, but no manifest. An item without an id is named by its position in the input.
                 `Videos` need a job with a `VideoTask`. Pass all files of a joined recording in one call.
 
         Raises:
             MediaNotFoundError, PermissionDeniedError, InvalidMediaError: a file does not exist or cannot be read.
-            InvalidArgumentError: the items do not fit the tasks, or two have the same id.
-            FailedPreconditionError: the job is closed or has ended, or an earlier call has failed.
+            InvalidArgumentError: the items do not fit the tasks, or two have the same id but different media.
+            FailedPreconditionError: the job is closed and lacks an item, or has failed or was cancelled.
             ResourceExhaustedError: a quota is full, and no running item will free it.
             DataLossError: Redis has lost items that cannot be read again: those of a generator or of an earlier call.
             UnavailableError: the server cannot be reached.
         """
         draft, feed = self._parts()
-        async with self._appending:
-            self._check_complete()
-            self._is_incomplete = True
-            video = draft.job.tasks[0].video if draft.job.tasks[0].HasField("video") else None
-            if isinstance(url_as_uri(items), Manifest | Uri):
-                raise InvalidArgumentError("items is a manifest or a URL; accepted: a list of URLs. Or use create_job")
-            if isinstance(items, Videos) != (video is not None):
-                raise InvalidArgumentError(
-                    f"items of type {type(items).__name__}; accepted: Videos if the job has a VideoTask, and only then"
-                )
-            if video is not None and video.recording.joined and self.position:
-                raise InvalidArgumentError("the job already has videos; accepted for a joined recording: one append")
-            if isinstance(items, str | os.PathLike):
-                await feed.append(await asyncio.to_thread(draft.list_folder, os.fspath(items)))
-            else:
-                await feed.append(draft.segments(items) if isinstance(items, Videos) else items)
-            self._is_incomplete = False
+        video = draft.job.tasks[0].video if draft.job.tasks[0].HasField("video") else None
+        if isinstance(url_as_uri(items), Manifest | Uri):
+            raise InvalidArgumentError("items is a manifest or a URL; accepted: a list of URLs. Or use create_job")
+        if isinstance(items, Videos) != (video is not None):
+            raise InvalidArgumentError(
+                f"items of type {type(items).__name__}; accepted: Videos if the job has a VideoTask, and only then"
+            )
+        if isinstance(items, Videos):
+            async with self._sending_videos:  # the segments of a video must be consecutive
+                if video is not None and video.recording.joined and feed.position:
+                    raise InvalidArgumentError(
+                        "the job already has videos; accepted for a joined recording: one append"
+                    )
+                await feed.add(draft.segments(items))
+        elif isinstance(items, str | os.PathLike):
+            await feed.add(await asyncio.to_thread(draft.list_folder, os.fspath(items)))
+        else:
+            await feed.add(items)
 
     async def __aenter__(self) -> Self:
         if self._opened is not None:
@@ -92,20 +98,16 @@ class AsyncOpenJob:
         feed = self._parts()[1]
         try:
             if error is None:
-                async with self._appending:
-                    self._check_complete()
-                    await feed.close()
+                async with self._sending_videos:
+                    await feed.finish()
             elif isinstance(error, Exception):
                 with suppress(TimeoutError, ZoofleetError):
                     await asyncio.wait_for(feed.stream.drain(), _DRAIN_SECONDS)
         finally:
+            feed.refuse_more()
             await (feed.abandon() if feed.job.open else feed.stream.stop())
 
-    def _parts(self) -> tuple[Draft, JobFeed]:
+    def _parts(self) -> tuple[Draft, Producer]:
         if self._opened is None:
             raise FailedPreconditionError("the job is not open yet; use open_job in a `with` statement")
         return self._opened
-
-    def _check_complete(self) -> None:
-        if self._is_incomplete:
-            raise FailedPreconditionError(f"{self.name} lacks items, because an append has failed; open another job")

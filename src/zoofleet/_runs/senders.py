@@ -6,7 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from zoofleet import Job, Videos
@@ -14,7 +14,7 @@ from zoofleet._client.client import call_in_progress, on_loop
 from zoofleet._client.job_feed import JobFeed, Sources
 from zoofleet._terminal.console import Bar, is_verbose, notice, progress, start_display_thread, warn
 from zoofleet._warnings import codes
-from zoofleet.errors import FailedPreconditionError
+from zoofleet.errors import DataLossError, FailedPreconditionError, ZoofleetError
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 MAX_VIDEO_WARNINGS: Final = 10
 
 _POLL_SECONDS: Final = 0.1
+_RECHECK_SECONDS: Final = 2.0
 
 
 class Sender:
@@ -56,12 +57,27 @@ class Sender:
         try:
             await self._feed.append(self._items, is_whole=True)
             if closes:
-                await self._feed.close()
+                await self._close()
         except Exception as error:  # noqa: BLE001 - raised in the run's thread
             self._error = error
             await self._feed.abandon()
         finally:
             self._ended.set()
+
+    async def _close(self) -> None:
+        try:
+            await self._feed.close()
+        except DataLossError:
+            if not await self._feed.reopen():
+                raise
+            await self._feed.append(self._items, is_whole=True)
+            await self._feed.close()
+
+    async def keep_closed(self) -> None:
+        """If Redis has lost the end of the upload, repeat it. The job would otherwise wait until it is abandoned."""
+        with suppress(ZoofleetError):  # the reader of the results reports an outage
+            if self._error is None and await self._feed.reopen():
+                await self.run(closes=True)
 
     def check(self) -> None:
         """Raise the error that has stopped the upload, unless the job had ended first and so has its own reason."""
@@ -84,7 +100,7 @@ class Sender:
 
     def close(self) -> None:
         """End the job's input."""
-        on_loop(self._feed.close)
+        on_loop(self._close)
 
     def disconnect(self) -> None:
         """End the connection. A job that is still open can then be adopted by a repeated command."""
@@ -141,6 +157,10 @@ def sending(senders: Sequence[Sender], *, closes: bool = True) -> Iterator[None]
     async def run() -> None:
         for sender in senders:
             await sender.run(closes=closes)
+        while closes:
+            await asyncio.sleep(_RECHECK_SECONDS)
+            for sender in senders:
+                await sender.keep_closed()
 
     async def start() -> asyncio.Task[None]:
         return asyncio.create_task(run())

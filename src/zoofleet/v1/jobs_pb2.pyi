@@ -916,11 +916,30 @@ class AppendItemsRequest(message.Message):
     FILE_FIELD_NUMBER: builtins.int
     BATCH_FIELD_NUMBER: builtins.int
     OFFER_FIELD_NUMBER: builtins.int
+    FLUSH_FIELD_NUMBER: builtins.int
+    PRODUCER_FIELD_NUMBER: builtins.int
+    COMPARE_FIELD_NUMBER: builtins.int
+    ANSWERS_PINGS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The job's name. Required in the first message."""
     position: builtins.int
     """The number of items that were appended to the job before this message's first item. Required in the call's first
     message with an item, a part or a chunk. In later messages, it is only checked.
+    """
+    flush: builtins.bool
+    """Store the items so far at once, instead of waiting up to 0.1 seconds for more."""
+    producer: builtins.str
+    """In the first message: a random name of up to 64 bytes, which the client keeps when it reconnects. Several producers
+    may append at once. All positions in the call then count only this producer's items, from 0, and each item needs
+    an `item_id`. An item whose ID and media the job already has is confirmed without being added, even after the job
+    was closed. After a reconnect, send all unconfirmed items again. If the first response has a lower position than
+    was confirmed, Redis has lost items. Since Zoofleet 0.12; see `AppendItemsResponse.job_position`.
+    """
+    compare: builtins.bool
+    """Do not store the item that this message completes. The answer's `needed` is false if the job has its ID and media."""
+    answers_pings: builtins.bool
+    """In the first message: the client answers each `ping`. While it does not, it counts as disconnected, even if a proxy
+    keeps the call open.
     """
     @builtins.property
     def item(self) -> vision_pb2.Item:
@@ -955,10 +974,14 @@ class AppendItemsRequest(message.Message):
         file: FileChunk | None = ...,
         batch: vision_pb2.ItemBatch | None = ...,
         offer: vision_pb2.ItemBatch | None = ...,
+        flush: builtins.bool = ...,
+        producer: builtins.str = ...,
+        compare: builtins.bool = ...,
+        answers_pings: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_position", b"_position", "batch", b"batch", "file", b"file", "item", b"item", "message", b"message", "offer", b"offer", "part", b"part", "position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_position", b"_position", "batch", b"batch", "file", b"file", "item", b"item", "message", b"message", "name", b"name", "offer", b"offer", "part", b"part", "position", b"position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_position", b"_position", "answers_pings", b"answers_pings", "batch", b"batch", "compare", b"compare", "file", b"file", "flush", b"flush", "item", b"item", "message", b"message", "name", b"name", "offer", b"offer", "part", b"part", "position", b"position", "producer", b"producer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__position: _TypeAlias = typing.Literal["position"]  # noqa: Y015
     _WhichOneofArgType__position: _TypeAlias = typing.Literal["_position", b"_position"]  # noqa: Y015
@@ -980,8 +1003,15 @@ class AppendItemsResponse(message.Message):
     POSITION_FIELD_NUMBER: builtins.int
     NEEDED_FIELD_NUMBER: builtins.int
     WAIT_REASON_FIELD_NUMBER: builtins.int
+    JOB_POSITION_FIELD_NUMBER: builtins.int
+    CONFLICTS_FIELD_NUMBER: builtins.int
+    PING_FIELD_NUMBER: builtins.int
     position: builtins.int
     """`Job.append_position`. All earlier items are stored."""
+    job_position: builtins.int
+    """Only for a `producer`: `Job.append_position`. If it is unset, the scheduler is too old and ignores `producer`."""
+    ping: builtins.bool
+    """Asks a client that set `answers_pings` for any message, such as an empty one."""
     @builtins.property
     def needed(self) -> containers.RepeatedScalarFieldContainer[builtins.bool]:
         """Only in the answer to an offer: for each of its items, whether to append it. It is false if the item is done, or if
@@ -992,18 +1022,27 @@ class AppendItemsResponse(message.Message):
     def wait_reason(self) -> status_pb2.Status:
         """Set while the server waits for space: which quota is full."""
 
+    @builtins.property
+    def conflicts(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """Only for a `producer`: the newly confirmed positions whose items were refused, because their IDs have other media."""
+
     def __init__(
         self,
         *,
         position: builtins.int = ...,
         needed: abc.Iterable[builtins.bool] | None = ...,
         wait_reason: status_pb2.Status | None = ...,
+        job_position: builtins.int | None = ...,
+        conflicts: abc.Iterable[builtins.int] | None = ...,
+        ping: builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["wait_reason", b"wait_reason"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_job_position", b"_job_position", "job_position", b"job_position", "wait_reason", b"wait_reason"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["needed", b"needed", "position", b"position", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_job_position", b"_job_position", "conflicts", b"conflicts", "job_position", b"job_position", "needed", b"needed", "ping", b"ping", "position", b"position", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__job_position: _TypeAlias = typing.Literal["job_position"]  # noqa: Y015
+    _WhichOneofArgType__job_position: _TypeAlias = typing.Literal["_job_position", b"_job_position"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__job_position) -> _WhichOneofReturnType__job_position | None: ...
 
 @typing.final
 class CloseJobRequest(message.Message):
@@ -1035,6 +1074,8 @@ class CloseJobRequest(message.Message):
     POSITION_FIELD_NUMBER: builtins.int
     SKIPPED_FIELD_NUMBER: builtins.int
     INCOMPLETE_FIELD_NUMBER: builtins.int
+    PRODUCER_FIELD_NUMBER: builtins.int
+    PRODUCER_POSITION_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The job's name."""
     position: builtins.int
@@ -1043,6 +1084,10 @@ class CloseJobRequest(message.Message):
     """Whether the input has more items, which will not be sent. The job runs the items that it has, and then ends as
     CANCELLED. `position` is not checked.
     """
+    producer: builtins.str
+    """`AppendItemsRequest.producer`. The job may then have more items than `position`."""
+    producer_position: builtins.int
+    """The last position that was confirmed to `producer`. The call fails with ABORTED if Redis has lost any of its items."""
     @builtins.property
     def skipped(self) -> containers.ScalarMap[builtins.str, builtins.int]:
         """How many items the client itself left out as already done, as in `CreateJobRequest.skipped`."""
@@ -1054,10 +1099,12 @@ class CloseJobRequest(message.Message):
         position: builtins.int = ...,
         skipped: abc.Mapping[builtins.str, builtins.int] | None = ...,
         incomplete: builtins.bool = ...,
+        producer: builtins.str = ...,
+        producer_position: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["incomplete", b"incomplete", "name", b"name", "position", b"position", "skipped", b"skipped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["incomplete", b"incomplete", "name", b"name", "position", b"position", "producer", b"producer", "producer_position", b"producer_position", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -120,6 +120,41 @@ async def test_a_cancelled_call_keeps_the_items_that_have_arrived(cluster, monke
     assert (response.position, job.append_position) == (0, 1)
 
 
+async def test_producers_count_their_own_items(cluster, monkeypatch):
+    async def exchange(call, *requests):
+        for request in requests:
+            await call.write(request)
+        return await call.read()
+
+    for limit in ("_PAUSE_SECONDS", "_BATCH_SECONDS", "_HEARTBEAT_SECONDS"):
+        monkeypatch.setattr(f"zoofleet.scheduler.api.append_stream.{limit}", 600)
+    await cluster.start()
+    name = await open_job(client := cluster.client)
+    for producer, sent, expected in [("x", [b"a", b"b"], (2, 2, [])), ("y", [b"a", b"other", b"c"], (3, 3, [1]))]:
+        await exchange(call := client.jobs.AppendItems(), Request(name=name, position=0, producer=producer))
+        answer = await exchange(call, *(item(data, str(n)) for n, data in enumerate(sent)), Request(flush=True))
+        assert (answer.position, answer.job_position, answer.conflicts) == expected
+        answer = await exchange(call, Request(item=item(sent[1], "1").item, compare=True))
+        assert answer.needed == [producer == "y"]
+        call.cancel()
+    with pytest.raises(errors.AbortedError, match="lacks items"):
+        await close(client, name, 2, producer="x", producer_position=3)
+    assert (await close(client, name, 2, producer="x", producer_position=2)).item_count == 3
+
+
+async def test_a_client_that_answers_no_ping_is_no_sender(cluster, monkeypatch):
+    monkeypatch.setattr("zoofleet.scheduler.api.append_stream._HEARTBEAT_SECONDS", 0.05)
+    await cluster.start()
+    name, call = await open_job(cluster.client), cluster.client.jobs.AppendItems()
+    await call.write(Request(name=name, answers_pings=True))
+    while not (await call.read()).ping:
+        pass
+    await reaches(cluster.client, name, lambda job: not job.has_sender)
+    while not (await cluster.client.get(name)).has_sender:
+        await call.write(Request())
+    call.cancel()
+
+
 async def test_a_refused_append_loses_nothing(cluster):
     await cluster.start()
     name = await open_job(client := cluster.client)

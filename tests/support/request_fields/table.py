@@ -166,6 +166,7 @@ def _run_jobs():
 
 
 _OPEN_RESULTS = "test_results_arrive_while_the_job_is_open_and_a_retry_adds_nothing"
+_OPEN_PRODUCERS = "test_producers_count_their_own_items"
 _OPEN_OFFERS = "test_offers_skip_done_items_and_only_a_complete_job_prunes"
 
 
@@ -366,10 +367,18 @@ TABLE = {
         {
             _OPEN_RESULTS: "name position item",
             _OPEN_OFFERS: "offer",
+            _OPEN_PRODUCERS: "producer compare flush",
+            "test_a_client_that_answers_no_ping_is_no_sender": "answers_pings",
             "test_an_item_may_be_a_file_a_part_or_in_a_batch": "part file batch",
         }
     ),
-    "CloseJob": _of_open_jobs({_OPEN_RESULTS: "name position skipped", _OPEN_OFFERS: "incomplete"}),
+    "CloseJob": _of_open_jobs(
+        {
+            _OPEN_RESULTS: "name position skipped",
+            _OPEN_OFFERS: "incomplete",
+            _OPEN_PRODUCERS: "producer producer_position",
+        }
+    ),
     "ListManifest": (
         {},
         {"job": Shown("runs/test_uploads.py::test_a_local_output_is_updated_from_a_servers_folder", whole=True)},

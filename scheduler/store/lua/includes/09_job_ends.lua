@@ -29,7 +29,7 @@ local function expire_job(job, now)
   redis.call('ZADD', key('endings'), expire, table.concat({job, tenant, result_bytes, request}, ':'))
   redis.call('ZADD', key('tenant', tenant, 'endings'), expire, job)
   for _, ending in ipairs({
-    name, name .. ':ids', name .. ':window', name .. ':done', name .. ':results', name .. ':segments',
+    name, name .. ':items', name .. ':ids', name .. ':window', name .. ':done', name .. ':results', name .. ':segments',
     name .. ':parts', name .. ':files', key('request', request),
   }) do
     redis.call('PEXPIREAT', ending, expire + EXPIRY_MARGIN)
@@ -81,7 +81,11 @@ local function finish(job, state, added)
   redis.call('HSET', name, 'state', state, 'end', now, 'queued', 0)
   positions[job] = positions[job] or note_history(job) -- the log may end before a reader's position
   count_bytes(tenant, added - bytes)
-  redis.call('UNLINK', name .. ':items', name .. ':attempts', name .. ':parked', name .. ':retries', name .. ':postponed',
+  -- The receipts of an open job outlast its items, so that a producer can still be retried.
+  if state ~= SUCCEEDED or redis.call('HEXISTS', name, 'keeps_receipts') == 0 then
+    redis.call('UNLINK', name .. ':items')
+  end
+  redis.call('UNLINK', name .. ':attempts', name .. ':parked', name .. ':retries', name .. ':postponed',
     name .. ':hosts')
   drop_items(job)
   redis.call('HDEL', name, 'paused', 'expanding', 'reader', 'tail', 'last', 'hindrance')
@@ -282,7 +286,7 @@ end
 -- Deletes a finished job with its results and index entries.
 local function forget(job, tenant, result_bytes, request)
   local name = key('job', job)
-  redis.call('UNLINK', name, name .. ':ids', name .. ':window', name .. ':done', name .. ':results',
+  redis.call('UNLINK', name, name .. ':items', name .. ':ids', name .. ':window', name .. ':done', name .. ':results',
     name .. ':segments', name .. ':parts', name .. ':files', key('request', request))
   drop_blobs('results/' .. job)
   redis.call('ZREM', key('jobs'), job)

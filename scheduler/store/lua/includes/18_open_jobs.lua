@@ -7,6 +7,18 @@ local function is_open(job)
   return redis.call('HGET', key('job', job), 'input') == 'open' and is_active(job)
 end
 
+-- Returns how many of a producer's items are confirmed, after raising that number to `count` if it is given.
+local function producer_position(job, producer, count)
+  local items, field = key('job', job, 'items'), 'producer:' .. producer
+  local known = tonumber(redis.call('HGET', items, field) or 0)
+  if count and tonumber(count) > known then
+    redis.call('HSET', items, field, count)
+    redis.call('HSET', key('job', job), 'keeps_receipts', 1)
+    return tonumber(count)
+  end
+  return known
+end
+
 -- Records that a call is sending items to an open job. The call must repeat this before SENDER_MS have passed.
 local function attach_sender(job, sender)
   local SENDER_MS = 30000

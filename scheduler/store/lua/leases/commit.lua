@@ -54,7 +54,8 @@ for place = 8, #ARGV, 3 do
     end
   end
 end
-if expanding or tasks ~= '1' or tonumber(left) ~= stored then -- otherwise, the job ends and deletes all of its items
+-- A job that ends deletes all of its items at once, unless it keeps their receipts.
+if expanding or tasks ~= '1' or tonumber(left) ~= stored or redis.call('HEXISTS', key('job', job), 'keeps_receipts') == 1 then
   drop_finished(job, tenant, tonumber(tasks), indices)
 end
 if stored > failed then

@@ -7,6 +7,9 @@
 --               and why it is skipped or ''
 -- @blob_bytes   bytes of its items in the blob store
 -- @max_queued   maximum items in a tenant's unfinished jobs
+-- @producer     the batch's producer, or ''
+-- @since        the producer's position before the batch
+-- @reached      its position after the batch
 -- The items that are not skipped follow in the form that `admit` in includes/11_uploads.lua takes.
 --
 -- Returns {OK}, {CLOSED}, {MOVED, the job's position}, {ITEMS, the tenant's items}, or a rejection from `admit`.
@@ -16,7 +19,7 @@ if not is_open(job) then
 end
 local name = key('job', job)
 local tenant, tasks, current, first = unpack(redis.call('HMGET', name, 'tenant', 'tasks', 'position', 'items'))
-if position ~= '' and (position ~= current or ARGV[REST] ~= first) then
+if position ~= '' and (position ~= current or ARGV[REST] ~= first) or producer_position(job, producer) < tonumber(since) then
   return {'MOVED', current}
 end
 tasks, first = tonumber(tasks), tonumber(first)
@@ -44,6 +47,7 @@ for _, receipt in ipairs(cjson.decode(receipts)) do
   end
 end
 count_skipped(job, skipped)
+producer_position(job, producer, reached)
 store_items(job, tasks, REST, stored, '')
 redis.call('HINCRBY', name, 'position', taken)
 redis.call('HINCRBY', name, 'bytes', bytes)

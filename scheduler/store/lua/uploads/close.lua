@@ -4,8 +4,11 @@
 -- @position  number of items that the client has appended, or '' if the input is incomplete
 -- @skipped   JSON object with the numbers of items that the client has left out, by reason
 -- @empty     serialized status with which the job fails if it has no items
+-- @producer  the client's name as a producer, or ''. Other producers may have appended further items.
+-- @reached   the producer's position
 --
--- Returns {OK}, also for a repeated call; {MOVED, the job's position}; or {CLOSED} if the job has ended in another way.
+-- Returns {OK}, also for a repeated call; {MOVED, the job's position}; {LOST} if items of the producer are missing;
+-- or {CLOSED} if the job has ended in another way.
 
 run_when_full()
 local name, wanted = key('job', job), position == '' and 'incomplete' or 'closed'
@@ -13,7 +16,13 @@ local input, current = unpack(redis.call('HMGET', name, 'input', 'position'))
 if input ~= wanted and not is_open(job) then
   return {'CLOSED'}
 end
-if position ~= '' and position ~= current then
+if position ~= '' and producer ~= '' then
+  -- A job that has failed, or that an older scheduler has finished, no longer knows its producers.
+  local is_known = input == 'open' or redis.call('EXISTS', name .. ':items') == 1
+  if tonumber(position) > tonumber(current) or is_known and producer_position(job, producer) < tonumber(reached) then
+    return {'LOST'}
+  end
+elseif position ~= '' and position ~= current then
   return {'MOVED', current}
 end
 if input == wanted then
@@ -26,7 +35,7 @@ if wanted == 'closed' then
   redis.call('HDEL', name, 'expanding')
 end
 local has_skipped = string.find(redis.call('HGET', name, 'skipped') or '', '[1-9]')
-if position == '0' and not has_skipped then
+if position == '0' and current == '0' and not has_skipped then
   end_early(job, FAILED, empty)
 else
   count_results(job, 0, 0, 0, 0) -- finishes the job if all results are already in

@@ -472,7 +472,8 @@ class SchedulerConfig(LimitSettings):
     )
     table_commit_interval: float = setting(
         0.0,
-        "Commit the results of images to a Delta table about this often. With 0, commits get rarer as a job grows. "
+        "Commit the results of images to a Delta table about this often. With 0, commits get rarer as a job grows, "
+        "and an open job's are at most 15 minutes apart. "
         "A temporary cluster sets 10 seconds, because its queue ends with its command.",
         unit="seconds",
         minimum=0,

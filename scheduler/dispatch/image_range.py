@@ -38,7 +38,8 @@ from zoofleet.scheduler.manifests.anchors import require_source
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.shard_access import open_shard
 from zoofleet.scheduler.manifests.web_shards import job_storage
-from zoofleet.scheduler.queue.output_state import PART_RESULTS, commit_interval
+from zoofleet.scheduler.outputs.timing import commit_interval
+from zoofleet.scheduler.queue.output_state import PART_RESULTS
 from zoofleet.scheduler.queue.range_state import RANGE_SECONDS, range_items
 from zoofleet.scheduler.queue.ranges import Commit, Committed
 from zoofleet.scheduler.queue.records import Cause, JobRecord
@@ -129,7 +130,7 @@ class LeasedImageRange(LeasedRange):
         left = max(job.unread, self._range.item_count)
         size = range_items(job.item_count, left, workers, rate)
         is_too_large = self._range.item_count > max(_OVERRUN * size, left / workers)
-        seconds = min(_OVERRUN * size / rate, commit_interval(job.spec, self._config) or math.inf)
+        seconds = min(_OVERRUN * size / rate, commit_interval(job, self._config) or math.inf)
         return size, 0.0 if is_too_large else seconds
 
     async def _on_worker(self, job: JobRecord) -> StreamEnd | None:

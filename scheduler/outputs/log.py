@@ -50,7 +50,9 @@ class Slice:
         return not self.cursor.startswith(_MISSING_PREFIX)
 
 
-async def read_slice(queue: Queue, job: JobRecord, cursor: str, rule: PartRule) -> Slice:
+async def read_slice(
+    queue: Queue, job: JobRecord, cursor: str, rule: PartRule, last_position: int | None = None
+) -> Slice:
     """Read the next part of a job's results, or as much of it as is available.
 
     Args:
@@ -58,6 +60,7 @@ async def read_slice(queue: Queue, job: JobRecord, cursor: str, rule: PartRule) 
         job: a record loaded before this call. If it says that the job has finished, no result can be missed.
         cursor: where to begin.
         rule: the limits at which a part ends.
+        last_position: if given, the log is read as it was when this was the last result of the running job.
 
     Raises:
         JobNotFoundError: the job was deleted meanwhile.
@@ -65,14 +68,18 @@ async def read_slice(queue: Queue, job: JobRecord, cursor: str, rule: PartRule) 
     results: list[bytes] = []
     size = missing = 0
     async with aclosing(_follow(queue, job, cursor)) as entries:
-        async for stored, cursor in entries:
+        async for stored, after in entries:
+            if last_position is not None and (after.startswith(_MISSING_PREFIX) or int(after) > last_position):
+                break
+            cursor = after
             result, file_bytes = await _with_files(queue, job, stored) if job.has_attachments else (stored, 0)
             results.append(result)
             size += len(stored) + file_bytes
             missing += cursor.startswith(_MISSING_PREFIX)
             if len(results) >= rule.results or size >= rule.bytes:
                 return Slice(tuple(results), cursor, complete=True, missing=missing)
-    return Slice(tuple(results), cursor, complete=job.finished, last=job.finished, missing=missing)
+    is_last = job.finished and last_position is None
+    return Slice(tuple(results), cursor, complete=is_last, last=is_last, missing=missing)
 
 
 async def _with_files(queue: Queue, job: JobRecord, stored: bytes) -> tuple[bytes, int]:

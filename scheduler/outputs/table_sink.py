@@ -21,7 +21,8 @@ from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.pruning import job_inventory
 from zoofleet.scheduler.outputs.sink import PARALLEL_MOVES, PERMANENT, PartEntry, Sink, SinkError
 from zoofleet.scheduler.outputs.table_markers import clear_markers, clear_own_marker, mark_ended_early
-from zoofleet.scheduler.queue.output_state import Ending, OutputRecord, commit_interval
+from zoofleet.scheduler.outputs.timing import commit_interval
+from zoofleet.scheduler.queue.output_state import Ending, OutputRecord
 from zoofleet.v1 import jobs_pb2
 
 if TYPE_CHECKING:
@@ -115,7 +116,7 @@ class TableSink(Sink):
         require_deltalake(" on the scheduler")
         from zoofleet.scheduler.outputs.delta.job_table import JobTable
 
-        return JobTable(self._folder, self._job, self._counts, commit_interval(self._job.spec, self._config))
+        return JobTable(self._folder, self._job, self._counts, commit_interval(self._job, self._config))
 
     async def _in_thread(self, work: Callable[[], _T]) -> _T:
         try:

@@ -23,9 +23,10 @@ from zoofleet.scheduler.outputs.folder_sink import AmendmentSink, FolderSink
 from zoofleet.scheduler.outputs.log import Slice, read_slice
 from zoofleet.scheduler.outputs.sink import PERMANENT, Sink, SinkError
 from zoofleet.scheduler.outputs.table_sink import TableSink
+from zoofleet.scheduler.outputs.timing import commit_interval
 from zoofleet.scheduler.outputs.update_sink import UpdateSink
 from zoofleet.scheduler.queue.folder_marks import UNSHARED_SECONDS, UnsharedFolderError
-from zoofleet.scheduler.queue.output_state import Claim, Ending, OutputRecord, Progress, commit_interval, copy_limits
+from zoofleet.scheduler.queue.output_state import Claim, Ending, OutputRecord, Progress, copy_limits
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.store.store import Store
@@ -131,7 +132,7 @@ class OutputWriter:
 
     async def _write(self, claim: Claim, sink: Sink, job: JobRecord, output: OutputRecord) -> None:
         try:
-            part = await read_slice(self._queue, job, output.cursor, output.rule)
+            part = await read_slice(self._queue, job, output.cursor, output.rule, claim.last_position)
             frames = await self._videos.frames(job, output) if part.complete else None
         except JobNotFoundError:
             raise
@@ -141,7 +142,7 @@ class OutputWriter:
         if not part.complete and not (claim.is_overdue and part.results):
             # Wait for twice as many results, so that the incomplete reads together cost no more than the part itself.
             wanted = min(2 * len(part.results) + 1, output.rule.results)
-            await self._progress.wait_for(claim, wanted, commit_interval(job.spec, self._config))
+            await self._progress.wait_for(claim, wanted, commit_interval(job, self._config))
         elif part.results or (frames is not None and frames.is_waiting) or (sink.needs_part and not output.parts):
             await self._add_part(claim, sink, job, output, part, frames)
         else:
@@ -163,7 +164,10 @@ class OutputWriter:
         drops = output.drops and part.is_stored and not (is_first and part.last)
         dropped = sum(map(len, part.results)) if drops else 0
         limits = copy_limits(job.spec.tasks, self._config)
-        is_done = await self._progress.finish_part(claim, part.cursor, len(part.results), entry, dropped, limits)
+        is_timed = bool(commit_interval(job, self._config))
+        is_done = await self._progress.finish_part(
+            claim, part.cursor, len(part.results), entry, dropped, limits, is_timed=is_timed
+        )
         if frames is not None and is_done:
             self._videos.keep(job, output.parts + 1, frames)
 
@@ -172,6 +176,7 @@ class OutputWriter:
         if not output.published:
             await sink.begin()
         staged = await self._progress.parts(job.job_id, output.published, output.published + _BATCH_PARTS)
+        del staged[max(claim.part_count - output.published, 0) :]
         results = sum(entry.get("segment_results", entry["result_count"]) for entry in staged)
         await self._progress.publish(claim, results, await sink.publish(output.published, staged))
 

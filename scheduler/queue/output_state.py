@@ -80,12 +80,6 @@ def _has_vectors(tasks: Sequence[vision_pb2.Task]) -> bool:
     return embeds or any(task.HasField("infer") for task in tasks)
 
 
-def commit_interval(spec: jobs_pb2.Job, config: SchedulerConfig) -> float:
-    """Return the seconds after which even a small part is written; 0 for never. Only tables support this."""
-    is_table = spec.output.format == jobs_pb2.Output.FORMAT_DELTA
-    return config.table_commit_interval if is_table and not spec.tasks[0].HasField("video") else 0.0
-
-
 def lock_of(spec: jobs_pb2.Job) -> str:
     """Return the name under which a job reserves its output. A job of videos and one of images may share a table."""
     shares = spec.output.format == jobs_pb2.Output.FORMAT_DELTA and spec.tasks[0].HasField("video")
@@ -207,11 +201,16 @@ class Claim:
         job_id: the job's id, 32 hex digits.
         token: the fencing token. It can no longer change the output once another scheduler has claimed it.
         is_overdue: whether results have waited for the job's `commit_interval`.
+        last_position: the last result that the part may include; None for all results of a finished job. Redis could
+            lose a later result but keep the token, and then store another result at that position.
+        part_count: the number of parts when the claim was made. For the same reason, only these may be published.
     """
 
     job_id: str
     token: bytes
     is_overdue: bool = False
+    last_position: int | None = None
+    part_count: int = 0
 
 
 class Progress:
@@ -232,7 +231,7 @@ class Progress:
         """Claim the output that has waited longest. Return None if no output has anything to write."""
         while (claimed := await self._store.run("output_claim", self._lock_ms)) is not None:
             if claimed[0]:
-                return Claim(claimed[0].decode(), claimed[1], bool(claimed[2]))
+                return Claim(claimed[0].decode(), claimed[1], bool(claimed[2]), *claimed[3:])
         return None
 
     async def renew(self, claim: Claim) -> bool:
@@ -252,6 +251,8 @@ class Progress:
         entry: Mapping[str, Any],
         dropped_bytes: int = 0,
         limits: tuple[int, int] = (0, 0),
+        *,
+        is_timed: bool = False,
     ) -> bool:
         """Record a part whose files are written, advance the output's cursor, and end the claim.
 
@@ -262,11 +263,12 @@ class Progress:
             entry: the part's entry in the output's manifest.
             dropped_bytes: the size of the part's results if they may leave Redis, else 0.
             limits: the job's `copy_limits`.
+            is_timed: whether the job has a `commit_interval`.
 
         Returns:
             Whether this scheduler still held the claim. If not, another one writes the same part.
         """
-        fields = (cursor, results, json.dumps(entry), dropped_bytes, *limits)
+        fields = (cursor, results, json.dumps(entry), dropped_bytes, *limits, int(is_timed))
         return bool(await self._store.run("output_part", claim.job_id, claim.token, *fields))
 
     async def wait_for(self, claim: Claim, results: int, seconds: float = 0.0) -> None:

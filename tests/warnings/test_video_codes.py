@@ -320,7 +320,7 @@ def an_older_job_is_continued(route):
     segment = vision_pb2.Result(item_id="a.mp4#0-1", model="model", segment={"frames": [{}]})
     part = SimpleNamespace(results=[segment.SerializeToString()], last=False, cursor="1")
     route.patch.setattr(output_frames, "read_slice", AsyncMock(return_value=part))
-    queue, job = Mock(warn=AsyncMock()), SimpleNamespace(job_id="a", spec=spec, ranges=None)
+    queue, job = Mock(warn=AsyncMock()), SimpleNamespace(job_id="a", spec=spec, ranges=None, history="")
     queue.attachments.loader.return_value = None
     asyncio.run(output_frames.FollowedJobs(queue).frames(job, SimpleNamespace(parts=1, rule=None)))
     return [each.args[-1] for each in queue.warn.await_args_list]

@@ -53,6 +53,7 @@ from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.names import HashSet, Inventory
 from zoofleet.scheduler.outputs.parts import read_records
 from zoofleet.scheduler.outputs.sink import PartEntry
+from zoofleet.scheduler.outputs.timing import is_open_ended
 from zoofleet.scheduler.queue.output_state import Ending
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.stats import Counts
@@ -190,8 +191,11 @@ class JobTable:
     def _is_due(self, parts: Sequence[PartEntry]) -> bool:
         """Return whether half of the commit interval has passed since the last commit.
 
-        Waiting for the next part instead could take another whole interval.
+        Waiting for the next part instead could take another whole interval. An open-ended job may never get another
+        part, so its commits are always due.
         """
+        if is_open_ended(self._job):
+            return True
         last: float = next((part["time"] for part in reversed(parts) if "time" in part), 0.0)
         return bool(self._interval) and time.time() - last >= self._interval / 2
 

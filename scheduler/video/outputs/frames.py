@@ -43,7 +43,7 @@ class FollowedJobs:
 
     def __init__(self, queue: Queue) -> None:
         self._queue = queue
-        self._kept: dict[str, tuple[int, FramesInOrder]] = {}
+        self._kept: dict[str, tuple[int, str, FramesInOrder]] = {}
 
     async def frames(self, job: JobRecord, output: OutputRecord) -> FramesInOrder | None:
         """Return the frame ordering and tracker state after the parts written so far; None unless items are segments.
@@ -58,8 +58,8 @@ class FollowedJobs:
             return FramesInOrder((), only_tracked=True, load=load)
         if not any(task.video.track for task in tasks):
             return FramesInOrder(tasks, only_tracked=True, load=load, level=job.spec.feature_level)
-        parts, frames = self._kept.get(job.job_id, (-1, None))
-        if frames is None or parts != output.parts:
+        parts, history, frames = self._kept.get(job.job_id, (-1, "", None))
+        if frames is None or (parts, history) != (output.parts, job.history):
             frames, cursor = FramesInOrder(tasks, only_tracked=True, load=load, level=job.spec.feature_level), "0"
             for _ in range(output.parts):
                 part = await read_slice(self._queue, job, cursor, output.rule)
@@ -79,7 +79,7 @@ class FollowedJobs:
     def keep(self, job: JobRecord, parts: int, frames: FramesInOrder) -> None:
         """Cache the tracker state after `parts` parts, for writing the next part."""
         self._kept.pop(job.job_id, None)
-        self._kept[job.job_id] = parts, frames
+        self._kept[job.job_id] = parts, job.history, frames
         if len(self._kept) > _KEPT:
             del self._kept[next(iter(self._kept))]
 

@@ -14,6 +14,12 @@ local function id_of(job, index)
   return redis.call('LINDEX', ids, index - base) or ''
 end
 
+-- Returns the position of a job's last result. Redis loses only its latest writes, so whatever a script writes after
+-- this call proves, for as long as it exists, that the results up to this position are unchanged.
+local function last_position(job)
+  return tonumber(redis.call('HGET', key('job', job), 'archived') or 0) + redis.call('XLEN', key('job', job, 'results'))
+end
+
 -- Caches the position of each job's last result during this script, which saves two commands per result.
 local positions = {}
 
@@ -27,8 +33,8 @@ end
 -- (see history.py). Returns the log's last position, which also counts the archived results.
 local function note_history(job)
   local name, primary = key('job', job), primary_id()
-  local state, archived, before, history = unpack(redis.call('HMGET', name, 'state', 'archived', 'primary', 'history'))
-  local last = tonumber(archived or 0) + redis.call('XLEN', name .. ':results')
+  local state, before, history = unpack(redis.call('HMGET', name, 'state', 'primary', 'history'))
+  local last = last_position(job)
   if state and before ~= primary then -- an upload has no state yet, and a job of an earlier release no primary
     local entry = before and ' ' .. whole(last + 1) .. ':' .. primary or ''
     redis.call('HSET', name, 'primary', primary, 'history', (history or '') .. entry)
@@ -116,19 +122,23 @@ local function are_finished(job, tasks, first, count)
   return true
 end
 
+-- Schedules the file of a finished item for deletion, unless a dead letter or an unfinished item refers to it.
+local function drop_item_file(job, tasks, file)
+  local first, count = string.match(file, '/(%d+)%-(%d+)%-')
+  if redis.call('HEXISTS', key('blobs', 'letters'), file) == 0
+    and (not first or are_finished(job, tasks, tonumber(first), tonumber(count))) then
+    redis.call('ZADD', key('blobs', 'trash'), now_ms(), 'items/' .. file)
+  end
+end
+
 -- Releases the quota of finished items in the blob store, and schedules a file for deletion once all of its items are
--- finished. A file that a dead letter refers to stays until its folder is deleted.
+-- finished.
 --
 -- freed  table that maps each file to the bytes of its items that have just finished
 local function drop_item_blobs(job, tenant, tasks, freed)
   for file, bytes in pairs(freed) do
-    if redis.call('HEXISTS', key('blobs', 'letters'), file) == 0 then
-      count_blobs('items/' .. split(file, '/')[1], tenant, 0 - bytes)
-      local first, count = string.match(file, '/(%d+)%-(%d+)%-')
-      if not first or are_finished(job, tasks, tonumber(first), tonumber(count)) then
-        redis.call('ZADD', key('blobs', 'trash'), now_ms(), 'items/' .. file)
-      end
-    end
+    count_blobs('items/' .. split(file, '/')[1], tenant, 0 - bytes)
+    drop_item_file(job, tasks, file)
   end
 end
 

@@ -4,8 +4,9 @@
 --
 -- ARGV[1]  lock duration in milliseconds
 --
--- Returns {job, token, 1 if a part must be written now however few results it has, or else 0}; nil if no output has
--- anything to write; or {''} if none was found but there may be more to check.
+-- Returns {job, token, 1 if a part must be written now however few results it has, or else 0, the last position that
+-- the part may include, or nil for all of a finished job, its number of parts}; nil if no output has anything to write;
+-- or {''} if none was found but there may be more to check.
 
 run_when_full()
 -- Maximum outputs checked per call and feature level.
@@ -25,6 +26,13 @@ local function take_folder(job)
   return true
 end
 
+-- Returns the position at which an earlier claim has ended an overdue part that is still unwritten, or nil. Every
+-- scheduler must write the same part, because one that has lost its lock may still replace the file.
+local function pending_cut(job)
+  local cut, cursor = unpack(redis.call('HMGET', key('job', job), 'output:cut', 'output:cursor'))
+  return cut and tonumber(cut) > (tonumber(cursor or 0) or math.huge) and tonumber(cut) or nil
+end
+
 local due, since = {}, {}
 for level = 2, LEVEL do
   local offset = level == 2 and 0 or EXTENDED_OUTPUT + level_offset(level)
@@ -38,7 +46,8 @@ table.sort(due, function(one, other) return since[one] < since[other] end)
 for _, job in ipairs(due) do
   local rule, committed, written, wanted, staged = unpack(
     redis.call('HMGET', key('job', job), 'output:rule', 'committed', 'output:written', 'output:wanted', 'output:staged'))
-  local overdue = now_ms() >= (tonumber(redis.call('HGET', key('job', job), 'output:due')) or math.huge)
+  local cut = pending_cut(job)
+  local overdue = cut or now_ms() >= (tonumber(redis.call('HGET', key('job', job), 'output:due')) or math.huge)
   if overdue then
     wanted = 1
   end
@@ -52,7 +61,11 @@ for _, job in ipairs(due) do
     local token = whole(now_us())
     redis.call('HSET', key('job', job), 'output:token', token)
     schedule_output(job, now_ms() + tonumber(ARGV[1]))
-    return {job, token, overdue and 1 or 0}
+    local last = cut or is_active(job) and last_position(job)
+    if overdue and last then
+      redis.call('HSET', key('job', job), 'output:cut', whole(last))
+    end
+    return {job, token, overdue and 1 or 0, last or false, redis.call('LLEN', key('job', job, 'parts'))}
   end
 end
 return #due >= LIMIT and {''} or nil

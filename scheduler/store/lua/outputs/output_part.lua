@@ -9,6 +9,7 @@
 -- ARGV[7]  the tenant's usage in bytes above which written results are dropped. Once that has happened, the results of
 --          all earlier and later parts are dropped too.
 -- ARGV[8]  the same threshold for the usage of all tenants
+-- ARGV[9]  1 if the job's parts have a time limit, else 0
 --
 -- Returns 1, or 0 if another scheduler has taken over, which then writes the same part.
 
@@ -19,7 +20,7 @@ if not writes_output(ARGV[1], ARGV[2]) then
 end
 redis.call('RPUSH', name .. ':parts', ARGV[5])
 redis.call('HSET', name, 'output:cursor', ARGV[3], 'output:wanted', ARGV[4])
-if redis.call('HEXISTS', name, 'output:due') == 1 then
+if ARGV[9] == '1' or redis.call('HEXISTS', name, 'output:due') == 1 then
   redis.call('HDEL', name, 'output:due', 'output:wanted') -- the next part's time limit starts with its first result
 end
 redis.call('HINCRBY', name, 'output:parts', 1)

@@ -16,7 +16,7 @@ redis.call('HSET', key('job', ARGV[1]), 'output:wanted', ARGV[3])
 if ARGV[4] ~= '0' then
   redis.call('HSETNX', key('job', ARGV[1]), 'output:due', whole(now_ms() + ARGV[4]))
 end
-redis.call('HDEL', key('job', ARGV[1]), 'output:token')
+redis.call('HDEL', key('job', ARGV[1]), 'output:token', 'output:cut')
 schedule_output(ARGV[1], now_ms())
 if waits_for_output(ARGV[1]) then -- resume the job, or it and its output would wait for each other
   resume_job(ARGV[1])

@@ -235,7 +235,7 @@ class Scheduler:
             from zoofleet._serving.telemetry.metrics import MetricsServer  # imported only if enabled
             from zoofleet.scheduler.monitoring.metrics import SchedulerMetrics
 
-            metrics = SchedulerMetrics(self._queue, self._fleet, self._store, self._config)
+            metrics = SchedulerMetrics(self._queue, self._fleet, self._store, self._blobs, self._config)
             self._metrics = MetricsServer(self._config.metrics_address, metrics.read)
 
     def _serve_page(self) -> None:

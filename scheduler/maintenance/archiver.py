@@ -9,11 +9,17 @@ from contextlib import suppress
 from typing import Final
 
 from zoofleet._serving.server.lifecycle import together
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, JobNotFoundError, ZoofleetError
+from zoofleet.errors import (
+    DataLossError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    JobNotFoundError,
+    ZoofleetError,
+)
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.queue import Queue
-from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.queue.records import JobRecord, LeasedItem
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 
@@ -93,6 +99,7 @@ class Archive:
                 if self._blobs.is_open:
                     await self._empty_trash()
                     await self._sweep()
+                    await self._copy_letters()
             except ZoofleetError as error:
                 self._note(str(error))
             await asyncio.sleep(self._config.sweep_interval)
@@ -140,7 +147,12 @@ class Archive:
         )
         if entries < _SEGMENT_RESULTS and int(held or 0) < _SEGMENT_BYTES:  # one entry may hold a range's whole step
             return False
-        results = await self._queue.read_held(job, int(archived or 0), _SEGMENT_RESULTS, _SEGMENT_BYTES)
+        # Take only results that are older than the mark. If Redis loses any of them, the mark is gone too, and
+        # `archive.lua` refuses the segment.
+        mark = secrets.token_hex(8)
+        last_position = await self._store.run("mark", job.job_id, mark, _MARK_MS)
+        page = await self._queue.read_held(job, int(archived or 0), _SEGMENT_RESULTS, _SEGMENT_BYTES)
+        results = [result for result in page if result.position <= last_position]
         size = sum(len(result.data) for result in results)
         if len(results) < _SEGMENT_RESULTS and size < _SEGMENT_BYTES:
             return False
@@ -150,10 +162,6 @@ class Archive:
                 self._full.add(tenant)
             return None
         self._full.discard(tenant)
-        # Set the mark after reading. If Redis rolls back to before these results, the mark is gone too, and
-        # `archive.lua` refuses the segment.
-        mark = secrets.token_hex(8)
-        await self._store.run("mark", job.job_id, mark, _MARK_MS)
         folder = self._blobs.name
         name, stored_size = await self._blobs.put_segment(job.job_id, results)
         outcome = await self._store.run(
@@ -169,6 +177,16 @@ class Archive:
             folder,
         )
         return True if outcome == b"OK" else None
+
+    async def _copy_letters(self) -> None:
+        """Give the items of new dead letters files of their own, so that their jobs' files can be deleted."""
+        while taken := await self._store.run("take", "copies", 1, _BACK_MS, 0):
+            if prepared := await self._store.run("prepare_copy", taken[0]):
+                reference, file = prepared
+                with suppress(DataLossError):  # reading the dead letter reports the loss
+                    await self._blobs.put_item(file.decode(), await self._queue.read_item(LeasedItem(0, "", reference)))
+                    await self._store.run("use_copy", taken[0], file)
+            await self._store.run("done", "copies", *taken)
 
     async def _empty_trash(self) -> None:
         """Delete the files of finished items and deleted jobs from the blob store.

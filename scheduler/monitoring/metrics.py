@@ -21,6 +21,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.jobs.wait_reasons import Cause, WaitReasons
 from zoofleet.scheduler.monitoring.watchdog import STALLS
+from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.stats import MAX_TENANTS, Census, Censuses
 from zoofleet.scheduler.reading.turns import budget_of
@@ -56,10 +57,12 @@ class SchedulerMetrics:
         queue: the queue, with this scheduler's counters.
         fleet: the live workers.
         store: the connection to Redis.
+        blobs: the blob store.
         config: the limits.
     """
 
-    def __init__(self, queue: Queue, fleet: Fleet, store: Store, config: SchedulerConfig) -> None:
+    def __init__(self, queue: Queue, fleet: Fleet, store: Store, blobs: Blobs, config: SchedulerConfig) -> None:
+        self._blobs = blobs
         self._counts = queue.counts
         self._jobs = queue
         self._wait_reasons = WaitReasons(queue, fleet, store)
@@ -78,12 +81,18 @@ class SchedulerMetrics:
                 waits = await self._wait_reasons.count()
                 open_count = await self._store.call("ZCARD", keys.OPEN)
                 warned = await self._warned_jobs()
+                is_disk_full = await self._blobs.is_disk_full()
         except (ZoofleetError, TimeoutError):
             return [*self._own(is_answering=False), *self._workers()]
         return [
             *self._own(is_answering=True),
             *self._workers(),
             *self._queue(census),
+            gauge(
+                "zoofleet_scheduler_blob_disk_full",
+                "1 if the blob store's disk is too full for uploads, or has refused one in the last 5 minutes.",
+                is_disk_full,
+            ),
             gauge(
                 "zoofleet_waiting_jobs",
                 f"Jobs that cannot make progress, by the kind of their wait reason: "
@@ -213,6 +222,11 @@ class SchedulerMetrics:
             "zoofleet_scheduler_appended_items_total",
             "Items that this scheduler added to open jobs.",
             counts.appended_items,
+        )
+        yield counter(
+            "zoofleet_scheduler_append_repeats_total",
+            "Items that producers sent to this scheduler although their open jobs already had their IDs.",
+            counts.repeated_items,
         )
         yield counter(
             "zoofleet_scheduler_append_wait_seconds_total",

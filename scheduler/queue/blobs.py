@@ -8,6 +8,7 @@ can therefore share a store, and a scheduler notices if it sees a different stor
     used                                  when a scheduler last used it, in seconds since the epoch
     items/{job}/{index}-{random}          a serialized Item without its id
     items/{job}/{first}-{count}-{random}  a pack of such items; see packs.py
+    items/letter-{id}/item                a dead letter's copy of its item
     results/{job}/{first}-{last}-{hash}   a segment: a run of results
     results/{job}/{job}-{token}-...       an attachment
 
@@ -70,6 +71,9 @@ _TIMEOUT: Final = 60.0
 _SPACE_TIMEOUT: Final = 1.0
 """Seconds that an upload waits for the check of free disk space."""
 
+_FULL_SECONDS: Final = 300.0
+"""Seconds for which a disk counts as full after refusing an upload, whose files may be deleted before any scrape."""
+
 _MAX_SEGMENT_BYTES: Final = 512 * 1024 * 1024
 """Maximum bytes read from a segment. No real segment reaches this, although its last result may have 256 MiB."""
 
@@ -100,6 +104,7 @@ class Blobs:
         self._storage = Storage([self._root] if self._root else [])
         self._threads = ThreadPoolExecutor(_THREADS, "blobs")
         self._packs = PackCache(lambda file: self._read(f"items/{file}", MAX_PACK_BYTES))
+        self._full_until = 0.0
         self._home = ""
         """The URI of this cluster's folder; empty until `join` has found it."""
         self._created: set[str] = set()
@@ -146,8 +151,9 @@ class Blobs:
             if self._home:
                 await self.check()  # if the previous folder is missing too, blame the disk, not `blob_uri`
             raise FailedPreconditionError(
-                f"blob_uri {self._config.blob_uri!r} is not the blob store of this Redis's other schedulers: it has "
-                f"no {name.decode()}/identity. Set the same blob_uri on all of them. If its data is permanently lost, "
+                f"blob_uri {self._config.blob_uri!r} has expired, or is not the blob store of this Redis's other "
+                f"schedulers: it has no {name.decode()}/identity. {_expiry_advice(name.decode())}. Otherwise, set the "
+                "same blob_uri on all schedulers. If its data is permanently lost, "
                 f"stop all schedulers and delete the key '{keys.BLOB_STORE}'"
             )
         if home != self._home:
@@ -163,7 +169,7 @@ class Blobs:
     async def check(self) -> None:
         """Raise UnavailableError if the folder lacks its `identity` file, as when its disk is not mounted."""
         if not await self._is_there(await self._open()):
-            raise UnavailableError("the blob store has no identity: is its disk mounted?")
+            raise UnavailableError(f"the blob store has no identity: is its disk mounted? {_expiry_advice(self.name)}")
 
     async def _register_folder(self) -> bytes:
         """Propose the current folder, or a new one, to Redis. Return the name that Redis ends up with."""
@@ -197,11 +203,26 @@ class Blobs:
 
     async def check_space(self, items: Sequence[StagedItem]) -> None:
         """Raise ResourceExhaustedError if the store's disk is too full for these items."""
-        if items and self._root.startswith("file://"):
-            # Small items count too: under `zoofleet up`, Redis writes them to the same disk.
+        try:
+            if items:  # small items count too: under `zoofleet up`, Redis writes them to the same disk
+                await self._check_reserve(sum(item.size for item in items))
+        except ResourceExhaustedError:
+            self._full_until = time.monotonic() + _FULL_SECONDS
+            raise
+
+    async def is_disk_full(self) -> bool:
+        """Return whether the store's disk has no space for a pack, or has recently refused an upload."""
+        try:
+            await self._check_reserve(MAX_PACK_BYTES)
+        except ResourceExhaustedError:
+            return True
+        return time.monotonic() < self._full_until
+
+    async def _check_reserve(self, size: int) -> None:
+        if self._root.startswith("file://"):
             disk = Path(unquote(self._root.removeprefix("file://")))
             with suppress(UnavailableError):  # a hanging blob store must not block small items
-                await self._run(partial(check_reserve, disk, sum(item.size for item in items)), _SPACE_TIMEOUT)
+                await self._run(partial(check_reserve, disk, size), _SPACE_TIMEOUT)
 
     async def put_items(self, job_id: str, first: int, items: Sequence[StagedItem], tenant: str) -> list[StagedItem]:
         """Write the media of a staged upload's batch to the store, and return the batch with references to them.
@@ -245,6 +266,10 @@ class Blobs:
             contents = [(f"items/{name}", b"".join(pieces)) for name, pieces in files.items()]
             await self._write(await self._open(), contents)
         return placed
+
+    async def put_item(self, file: str, data: bytes) -> None:
+        """Write one item's file into a folder that Redis knows."""
+        await self._write(await self._open(), [(f"items/{file}", data)])
 
     async def get_item(self, name: str, size: int) -> bytes:
         """Return the data of an item, given the location and size in its reference.
@@ -410,7 +435,7 @@ class Blobs:
     async def _is_there(self, home: str) -> bool:
         with suppress(NotFoundError):
             name = await self._run(lambda: self._storage.read(f"{home}/identity", 1024))
-            return name == home.rpartition("/")[2].encode()
+            return name.strip() == home.rpartition("/")[2].encode()
         return False
 
     async def _run(self, step: Callable[[], _T], timeout: float | None = _TIMEOUT) -> _T:
@@ -425,7 +450,7 @@ class Blobs:
             other = used.rpartition("/")[0]
             with suppress(NotFoundError):
                 when = self._storage.read(used, 1024)
-                is_ours = self._storage.read(f"{other}/identity", 1024) == other.rpartition("/")[2].encode()
+                is_ours = self._storage.read(f"{other}/identity", 1024).strip() == other.rpartition("/")[2].encode()
                 if other != home and is_ours and time.time() - int(when) > self._config.max_ttl:
                     _log.warning("deleting %s: its schedulers were not seen for %g s", other, self._config.max_ttl)
                     self._delete_folder(other)
@@ -448,6 +473,13 @@ class Blobs:
 def _uri_of(text: str) -> str:
     """Return the URI of a store that may be given as a directory."""
     return (text if "://" in text or not text else Path(text).absolute().as_uri()).rstrip("/")
+
+
+def _expiry_advice(name: str) -> str:
+    return (
+        "If an expiry (lifecycle) rule has deleted that file, exempt the store from the rule, and write the text "
+        f"{name} to {name}/identity"
+    )
 
 
 def _hash(data: bytes) -> str:

@@ -222,6 +222,7 @@ FIRING: dict[str, dict[str, str]] = {
     "ZoofleetOutputFails": {"zoofleet_scheduler_output_errors_total": "0+1x60"},
     "ZoofleetManyErrors": {RESULTS % "ok": "0+7x60", RESULTS % "error": "0+3x60"},
     "ZoofleetStoreNearlyFull": {"zoofleet_queue_stored_bytes": "95x60", "zoofleet_queue_stored_bytes_limit": "100x60"},
+    "ZoofleetBlobDiskFull": {"zoofleet_scheduler_blob_disk_full": "0x40 1x20"},
     "ZoofleetCameraDown": {UP % "door": "1x40 0x20"},
     "ZoofleetCameraDegraded": {'zoofleet_stream_degraded{tenant="a",stream="door"}': "0x40 1x8 0 1x12"},
     "ZoofleetCameraOutputFails": {'zoofleet_stream_output_failing{tenant="a",stream="door"}': "1x60"},

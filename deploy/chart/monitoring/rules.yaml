@@ -139,6 +139,15 @@ spec:
             summary: Redis storage is nearly full
             description: '{{ $value | humanizePercentage }} of max_stored_bytes is used. Above 100 %, new jobs are rejected.'
             runbook_url: docs/monitoring.md#zoofleetstorenearlyfull
+        - alert: ZoofleetBlobDiskFull
+          expr: max(zoofleet_scheduler_blob_disk_full{namespace=~`.*`}) == 1
+          for: 1m
+          labels:
+            severity: warning
+          annotations:
+            summary: The blob store's disk is full
+            description: Uploads are waiting or being rejected.
+            runbook_url: docs/monitoring.md#zoofleetblobdiskfull
         - alert: ZoofleetCameraDown
           expr: max by (tenant, stream) (zoofleet_stream_up{namespace=~`.*`}) == 0
           for: 5m

@@ -19,6 +19,7 @@ from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.jobs.controls import Controls
 from zoofleet.scheduler.monitoring.metrics import SchedulerMetrics
 from zoofleet.scheduler.queue import stats as census
+from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import Lease
 from zoofleet.scheduler.queue.stats import take_census
@@ -40,7 +41,7 @@ def model_of(lease: Lease) -> str:
 
 
 async def read(queue: Queue, store: Store) -> dict[str, dict[Any, float]]:
-    return values(list(await SchedulerMetrics(queue, Fleet(store, LIMITS), store, LIMITS).read()))
+    return values(list(await SchedulerMetrics(queue, Fleet(store, LIMITS), store, Blobs(store, LIMITS), LIMITS).read()))
 
 
 async def test_the_queue_is_counted_by_tenant_model_and_priority(queue: Queue, store: Store) -> None:

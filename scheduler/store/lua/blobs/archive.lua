@@ -2,7 +2,7 @@
 -- Redis.
 --
 -- ARGV[1]  job
--- ARGV[2]  the mark that mark.lua set after the results were read. If it is gone, Redis may have rolled back to before
+-- ARGV[2]  the mark that mark.lua set after the results were stored. If it is gone, Redis may have rolled back to before
 --          those results.
 -- ARGV[3]  position of the first result
 -- ARGV[4]  position of the last result

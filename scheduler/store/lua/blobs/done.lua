@@ -1,7 +1,7 @@
 -- Removes completed blob store chores (jobs to archive, or files and folders to delete) from their queue, unless they
 -- were rescheduled after take.lua returned them.
 --
--- ARGV[1]  the queue: due, trash or weights_trash
+-- ARGV[1]  the queue: due, copies, trash or weights_trash
 -- ARGV[2.. in twos]  chore, and its score from take.lua
 
 local name = key('blobs', ARGV[1])

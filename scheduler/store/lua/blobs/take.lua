@@ -1,7 +1,7 @@
 -- Takes due chores from one of the blob store's queues: jobs to archive, or files, folders or weights to delete. They
 -- are hidden from other schedulers for a while, and become due again unless they are completed.
 --
--- ARGV[1]  the queue: due, trash, unnamed_weights or weights_trash
+-- ARGV[1]  the queue: due, copies (of dead letters' items), trash, unnamed_weights or weights_trash
 -- ARGV[2]  maximum chores
 -- ARGV[3]  milliseconds for which the chores are hidden
 -- ARGV[4]  minimum milliseconds for which a chore must have been due

@@ -1,5 +1,10 @@
 -- Dead letters.
 
+-- Returns the blob store folder to which the archiver copies a dead letter's item.
+local function letter_folder(letter)
+  return 'letter-' .. letter
+end
+
 -- Adds `letters` (1 or -1) to the dead letters' reference counts of a blob store file and its folder. The folder is
 -- scheduled for deletion once no dead letter refers to it and its job has ended.
 local function count_letters_of(file, job, letters)
@@ -11,6 +16,11 @@ local function count_letters_of(file, job, letters)
         drop_blobs('items/' .. folder)
       end
     end
+  end
+  local tasks = tonumber(redis.call('HGET', key('job', job), 'tasks'))
+  -- Another task may still need the item. Only a pack's name shows which items to check.
+  if tasks and redis.call('GET', key('job', job, 'folder')) == folder and (tasks == 1 or string.find(file, '/%d+%-%d+%-')) then
+    drop_item_file(job, tasks, file)
   end
 end
 
@@ -36,6 +46,7 @@ local function keep_letter(job, task, index, status)
   local size, file = blob_of(item)
   if file then
     count_letters_of(file, job, 1)
+    redis.call('ZADD', key('blobs', 'copies'), now_ms(), letter)
   end
   redis.call('HSET', key('letter', letter), 'job', job, 'tenant', tenant, 'task', task_bytes, 'item_id', item_id,
     'item', item, 'item_bytes', size or #item, 'file', file or '', 'error', status, 'attempts', attempts, 'bytes', bytes, 'spec', spec,
@@ -57,6 +68,8 @@ local function drop_letter(letter)
   redis.call('UNLINK', key('letter', letter))
   if file and file ~= '' then
     count_letters_of(file, job, -1)
+    redis.call('ZREM', key('blobs', 'copies'), letter)
+    drop_blobs('items/' .. letter_folder(letter)) -- a copy may be in progress
   end
   redis.call('ZREM', key('tenant', tenant, 'letters'), letter)
   if redis.call('HINCRBY', key('letters', 'bytes'), tenant, 0 - bytes) == 0 then

@@ -279,3 +279,11 @@ def test_storage_values_reach_all_servers_and_add_to_their_own():
     assert secrets == [["keys", "own"], ["keys"], ["keys"]]
     # `helm upgrade --reuse-values` has no such key.
     assert "ZOOFLEET_URI_PREFIXES" not in find(helm("storage: null"), "ConfigMap", "zoofleet-worker")["data"]
+
+
+def test_an_unquoted_yes_or_no_reaches_the_servers_unchanged() -> None:
+    documents = helm(
+        "{scheduler: {settings: {ZOOFLEET_ONNX_MODELS: yes}}, worker: {settings: {ZOOFLEET_HARDWARE_DECODING: no}}}"
+    )
+    data = {key: value for each in documents if each["kind"] == "ConfigMap" for key, value in each["data"].items()}
+    assert (data["ZOOFLEET_ONNX_MODELS"], data["ZOOFLEET_HARDWARE_DECODING"]) == ("yes", "no")

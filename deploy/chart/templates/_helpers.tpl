@@ -137,6 +137,9 @@ ZOOFLEET_TOKENS_FILE: /callers/callers
 {{- range $name, $value := . }}
 {{- if kindIs "slice" $value }}
 {{- $value = join " " $value }}
+{{- else if and (kindIs "bool" $value) (hasPrefix "ZOOFLEET_" $name) }}
+{{- /* YAML reads an unquoted yes as true, which not every setting accepts. */}}
+{{- $value = ternary "yes" "no" $value }}
 {{- else if not (kindIs "string" $value) }}
 {{- $value = toJson $value }}
 {{- end }}

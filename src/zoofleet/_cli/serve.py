@@ -31,10 +31,14 @@ def _missing(extra: str, error: ModuleNotFoundError) -> FailedPreconditionError:
 def _serve(main: Coroutine[Any, Any, None], log_format: str) -> None:
     """Run a server until it stops, logging to stderr."""
     import asyncio
+    import logging
 
+    from zoofleet._cli.variables import unknown_variable_warnings
     from zoofleet._serving.telemetry.logs import start_log
 
     start_log(log_format)
+    for warning in unknown_variable_warnings(os.environ):
+        logging.getLogger(__name__).warning(warning)
     asyncio.run(main)
 
 

@@ -164,7 +164,8 @@ loadBalancer:
   annotations: {}
 
 # Publishes the gRPC API through an existing Gateway, which terminates TLS. Needs tokens and tls.enabled=false.
-# With Envoy Gateway, also apply deploy/components/gateway/envoy-gateway.yaml, which removes its timeouts.
+# With Envoy Gateway, also apply deploy/components/gateway/envoy-gateway.yaml, which removes its timeouts
+# and speeds up distant uploads.
 grpcRoute:
   enabled: false
   parentRefs: [] # the Gateway's HTTPS listener, such as {name: public, namespace: gateways, sectionName: https}

@@ -83,6 +83,7 @@ def test_the_ingress_allows_long_uploads_and_streams():
     ingress = find(rendering("chart-ingress"), "Ingress", "zoofleet")
     assert ingress["metadata"]["annotations"] == {
         f"{NGINX}/backend-protocol": "GRPCS",
+        f"{NGINX}/client-body-buffer-size": "8m",
         f"{NGINX}/proxy-body-size": "0",
         f"{NGINX}/proxy-read-timeout": "86400",
         f"{NGINX}/proxy-send-timeout": "86400",

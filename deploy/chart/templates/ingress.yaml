@@ -1,7 +1,8 @@
 {{- if (.Values.ingress).enabled }}
-{{- /* For ingress-nginx, which otherwise limits a call to 1 MB and to 60 seconds between messages. */}}
+{{- /* For ingress-nginx, which otherwise limits a call to 1 MB, to 64 KiB per round trip, and to 60 seconds between messages. */}}
 {{- $defaults := dict
   "nginx.ingress.kubernetes.io/backend-protocol" (.Values.tls.enabled | ternary "GRPCS" "GRPC")
+  "nginx.ingress.kubernetes.io/client-body-buffer-size" "8m"
   "nginx.ingress.kubernetes.io/proxy-body-size" "0"
   "nginx.ingress.kubernetes.io/proxy-read-timeout" "86400"
   "nginx.ingress.kubernetes.io/proxy-send-timeout" "86400"

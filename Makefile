@@ -22,6 +22,7 @@ test-kubernetes: install
 
 chaos: install
 	scripts/chaos
+	.venv/bin/python -m tests.system.chaos.cuts
 	scripts/test tests/system/chaos/test_lanes.py
 
 check: install

@@ -193,7 +193,8 @@ def _rows(stream: StoredStream, entries: Sequence[Entry], write: Callable[[File]
         for place, result in enumerate(record.frame.results if record.frame else ()):
             if (attachment := attachment_of(result.outcome)) is not None:
                 key, path, content = attachment
-                name = f"{stream.uid}-{entry.position.sequence:012d}-{place}"
+                # Sequence numbers repeat if Redis loses writes, and a file of rows may already refer to the lost ones.
+                name = f"{stream.uid}-{entry.position.sequence:012d}-{place}-{entry.position.milliseconds}"
                 rows[place][key] = f"{record.time:%Y-%m-%d}/_{path.replace('NAME', name)}"
                 write(File(rows[place][key], content))
         yield from rows

@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from zoofleet._storage.local_files import LocalFiles
+from zoofleet._storage import local_files
 from zoofleet.scheduler import SchedulerConfig, serve
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.outputs.folder import Folder
@@ -44,13 +44,13 @@ class Switches:
 
     def install(self) -> None:
         """Have the steps look at the switches."""
-        write_file, write, finish = LocalFiles.write, Folder.write, Progress.finish_part
+        write_file, write, finish = local_files._write, Folder.write, Progress.finish_part
         extend, put_segment = Window.extend, Blobs.put_segment
 
-        def write_unless_full(files: LocalFiles, uri: str, data: bytes, root: str, **options: Any) -> None:
+        def write_unless_full(*arguments: Any, **options: Any) -> None:
             if (self._folder / "full").exists():
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            write_file(files, uri, data, root, **options)
+            write_file(*arguments, **options)
 
         def write_part(folder: Folder, name: str, data: bytes) -> None:
             is_part = name.startswith("part-")
@@ -74,7 +74,7 @@ class Switches:
             self._reach("segment-written")
             return segment
 
-        LocalFiles.write = write_unless_full  # type: ignore[method-assign, assignment]
+        local_files._write = write_unless_full
         Folder.write = write_part  # type: ignore[method-assign, assignment]
         Progress.finish_part = count_part  # type: ignore[method-assign, assignment]
         Window.extend = extend_window  # type: ignore[method-assign, assignment]

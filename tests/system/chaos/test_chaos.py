@@ -15,3 +15,10 @@ def test_nothing_is_lost_doubled_wrong_stuck_or_left_over(redis_installed: None)
     command = [sys.executable, "-m", "tests.system.chaos.run", "--seconds", "12", "--seed", "1"]
     ran = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     assert ran.returncode == 0, ran.stdout
+
+
+@pytest.mark.cluster
+def test_files_have_each_answer_once_after_redis_has_lost_writes(redis_installed):
+    command = [sys.executable, "-m", "tests.system.chaos.cuts", "--cuts", "13"]
+    ran = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    assert ran.returncode == 0, ran.stdout

@@ -85,6 +85,27 @@ async def test_a_commit_after_lost_data_ends_the_lease(streams, add, clock):
         await commit(streams, lease, 2, frame(2))
 
 
+async def test_readers_and_files_continue_after_lost_records(streams, add, clock, config, tmp_path):
+    stream = await add(output={"uri": tmp_path.as_uri(), "roll_interval": {"seconds": 1}})
+    (lease,) = await streams.claim()
+    saved, outputs, cursors = await clock.save(), StreamOutputs(streams, config), {"records": START, "events": START}
+    maps = [Segmentation(np.full((1, 1), label, np.uint8), ("sky", "sea")).to_proto() for label in (0, 1)]
+    for index, label_map in enumerate(maps):  # both get the first sequence number
+        await clock.restore(saved)
+        await clock.advance(3000 * index)
+        (record := frame(index)).frame.results.add(precision=1, segmentation=label_map)
+        event = b"%d" % index
+        await streams.commit(lease, 1, [record], status=StreamStatus(), latest=record, placement=None, events=[event])
+        for log, data in (("records", record.SerializeToString()), ("events", event)):
+            (entry,) = (await streams.read(stream, cursors[log], 10, log)).entries
+            assert entry.data == data
+            cursors[log] = entry.position
+        await clock.advance(1000)
+        assert await outputs._write_next(stream, START)
+    rows = [json.loads(path.read_text()) for path in sorted(tmp_path.glob("door/*/*.jsonl"))]
+    assert [(tmp_path / "door" / row["label_map"]).read_bytes() for row in rows] == [each.label_map for each in maps]
+
+
 @pytest.mark.parametrize("change", ["pause", "update", "delete"])
 async def test_a_change_fences_off_frames_at_once(streams, add, store, change):
     before = set(await store.call("KEYS", "*"))

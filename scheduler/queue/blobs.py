@@ -49,7 +49,7 @@ from zoofleet.errors import (
     UnavailableError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.queue.packs import MAX_PACK_BYTES, PackCache, packed
+from zoofleet.scheduler.queue.packs import BUCKET_PACK_BYTES, MAX_PACK_BYTES, PackCache, packed
 from zoofleet.scheduler.queue.records import StagedItem, StoredResult
 from zoofleet.scheduler.queue.retention import make_room_for_items
 from zoofleet.scheduler.store import keys
@@ -103,7 +103,8 @@ class Blobs:
         self._root = _uri_of(config.blob_uri or "")
         self._storage = Storage([self._root] if self._root else [])
         self._threads = ThreadPoolExecutor(_THREADS, "blobs")
-        self._packs = PackCache(lambda file: self._read(f"items/{file}", MAX_PACK_BYTES))
+        self._pack_bytes = MAX_PACK_BYTES if self._root.startswith("file://") else BUCKET_PACK_BYTES
+        self._packs = PackCache(lambda file: self._read(f"items/{file}", MAX_PACK_BYTES), self._pack_bytes)
         self._full_until = 0.0
         self._home = ""
         """The URI of this cluster's folder; empty until `join` has found it."""
@@ -261,7 +262,7 @@ class Blobs:
         self, folder: str, first: int, items: Sequence[StagedItem], inline_bytes: int
     ) -> list[StagedItem]:
         """Write the items above `inline_bytes` into a folder that Redis knows. Return the batch as `packed` does."""
-        placed, files = packed(folder, first, items, inline_bytes)
+        placed, files = packed(folder, first, items, inline_bytes, self._pack_bytes)
         if files:
             contents = [(f"items/{name}", b"".join(pieces)) for name, pieces in files.items()]
             await self._write(await self._open(), contents)

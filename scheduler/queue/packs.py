@@ -20,22 +20,23 @@ PACK_BYTES: Final = 8 * 1024 * 1024
 
 MAX_PACK_BYTES: Final = 2 * PACK_BYTES
 
-_FILE_BYTES: Final = PACK_BYTES // 4
-"""Maximum bytes of a new pack. A batch's files are written concurrently, because buckets limit each request's rate."""
+BUCKET_PACK_BYTES: Final = PACK_BYTES // 4
+"""Maximum bytes of a new pack in a bucket, which limits each request's rate. A batch's packs are written concurrently.
+On a disk, more files would only cost CPU time."""
 
-_CACHED_PACKS: Final = 32
+_CACHED_BYTES: Final = 8 * PACK_BYTES
 _CACHE_SECONDS: Final = 30.0
 
 
 def packed(
-    folder: str, first: int, items: Sequence[StagedItem], inline_bytes: int
+    folder: str, first: int, items: Sequence[StagedItem], inline_bytes: int, pack_bytes: int
 ) -> tuple[list[StagedItem], dict[str, list[bytes]]]:
     """Replace the items above `inline_bytes` by references. Return all items, and the pieces of each file to write.
 
     `folder` is the job's folder in the blob store, and `first` the index of the batch's first item.
     """
     placed, files = list(items), dict[str, list[bytes]]()
-    for places in _groups(items, inline_bytes):
+    for places in _groups(items, inline_bytes, pack_bytes):
         span = f"-{places[-1] - places[0] + 1}" if len(places) > 1 else ""
         file, offset = f"{folder}/{first + places[0]}{span}-{secrets.token_hex(8)}", 0
         files[file] = [items[place].data for place in places]
@@ -46,14 +47,14 @@ def packed(
     return placed, files
 
 
-def _groups(items: Sequence[StagedItem], inline_bytes: int) -> list[list[int]]:
+def _groups(items: Sequence[StagedItem], inline_bytes: int, pack_bytes: int) -> list[list[int]]:
     """Return the places in `items` of each file's items."""
     groups, room = list[list[int]](), 0
     for place, item in enumerate(items):
         if item.size > inline_bytes:
             if item.size > room:
                 groups.append([])
-                room = _FILE_BYTES
+                room = pack_bytes
             groups[-1].append(place)
             room -= item.size
     return groups
@@ -67,7 +68,8 @@ def has_packs(items: Sequence[StagedItem]) -> bool:
 class PackCache:
     """Keeps the packs that were read last, because the items of one pack are leased in several chunks."""
 
-    def __init__(self, read: Callable[[str], Coroutine[Any, Any, bytes]]) -> None:
+    def __init__(self, read: Callable[[str], Coroutine[Any, Any, bytes]], pack_bytes: int) -> None:
+        self._max_count = _CACHED_BYTES // min(pack_bytes, PACK_BYTES)
         self._read = read
         self._packs: OrderedDict[str, asyncio.Task[bytes]] = OrderedDict()
 
@@ -76,7 +78,7 @@ class PackCache:
         if (reading := self._packs.get(file)) is None:
             reading = self._packs[file] = asyncio.create_task(self._read(file))
             reading.add_done_callback(lambda done: self._expire(file, done))
-            if len(self._packs) > _CACHED_PACKS:
+            if len(self._packs) > self._max_count:
                 self._packs.popitem(last=False)
         self._packs.move_to_end(file)
         return await asyncio.shield(reading)

@@ -38,8 +38,8 @@ from zoofleet.scheduler.manifests.anchors import require_source
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.shard_access import open_shard
 from zoofleet.scheduler.manifests.web_shards import job_storage
-from zoofleet.scheduler.outputs.timing import commit_interval
 from zoofleet.scheduler.queue.output_state import PART_RESULTS
+from zoofleet.scheduler.queue.part_timing import commit_interval
 from zoofleet.scheduler.queue.range_state import RANGE_SECONDS, range_items
 from zoofleet.scheduler.queue.ranges import Commit, Committed
 from zoofleet.scheduler.queue.records import Cause, JobRecord

@@ -21,8 +21,8 @@ from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.pruning import job_inventory
 from zoofleet.scheduler.outputs.sink import PARALLEL_MOVES, PERMANENT, PartEntry, Sink, SinkError
 from zoofleet.scheduler.outputs.table_markers import clear_markers, clear_own_marker, mark_ended_early
-from zoofleet.scheduler.outputs.timing import commit_interval
 from zoofleet.scheduler.queue.output_state import Ending, OutputRecord
+from zoofleet.scheduler.queue.part_timing import commit_interval
 from zoofleet.v1 import jobs_pb2
 
 if TYPE_CHECKING:

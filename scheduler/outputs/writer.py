@@ -23,10 +23,10 @@ from zoofleet.scheduler.outputs.folder_sink import AmendmentSink, FolderSink
 from zoofleet.scheduler.outputs.log import Slice, read_slice
 from zoofleet.scheduler.outputs.sink import PERMANENT, Sink, SinkError
 from zoofleet.scheduler.outputs.table_sink import TableSink
-from zoofleet.scheduler.outputs.timing import commit_interval
 from zoofleet.scheduler.outputs.update_sink import UpdateSink
 from zoofleet.scheduler.queue.folder_marks import UNSHARED_SECONDS, UnsharedFolderError
 from zoofleet.scheduler.queue.output_state import Claim, Ending, OutputRecord, Progress, copy_limits
+from zoofleet.scheduler.queue.part_timing import commit_interval
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.store.store import Store

@@ -53,8 +53,8 @@ from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.names import HashSet, Inventory
 from zoofleet.scheduler.outputs.parts import read_records
 from zoofleet.scheduler.outputs.sink import PartEntry
-from zoofleet.scheduler.outputs.timing import is_open_ended
 from zoofleet.scheduler.queue.output_state import Ending
+from zoofleet.scheduler.queue.part_timing import is_open_ended
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.stats import Counts
 from zoofleet.scheduler.video.outputs.staged_videos import StagedVideos

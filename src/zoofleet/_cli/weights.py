@@ -419,7 +419,7 @@ def _onnx_rows(weights: CustomWeights) -> list[tuple[str, str]]:
     outputs += f"; NMS at IoU {graph.nms_threshold:g}" if graph.nms_threshold else ""
     batch = f"batches of {graph.batch_size}" if graph.batch_size else "any batch size"
     memory = format_bytes(weights.memory_bytes)
-    cost = f"{weights.item_milliseconds:.0f} ms per image on one CPU thread, {memory} of memory (more with more threads)"
+    cost = f"{weights.item_milliseconds:.0f} ms per image on one CPU thread, {memory} of memory (grows with threads)"
     return [
         ("input", _onnx_input(weights.preprocessing)),
         ("outputs", outputs),

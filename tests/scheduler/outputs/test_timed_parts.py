@@ -10,8 +10,8 @@ from tests.support.scheduler.cluster import job_of, numbered
 from tests.support.scheduler.queue_steps import claim, outcomes, put
 
 from zoofleet import read_output
-from zoofleet.scheduler.outputs import timing
 from zoofleet.scheduler.outputs.log import read_slice
+from zoofleet.scheduler.queue import part_timing
 from zoofleet.scheduler.queue.output_state import Progress
 from zoofleet.scheduler.queue.queue import Queue
 
@@ -20,7 +20,7 @@ from zoofleet.scheduler.queue.queue import Queue
 @pytest.mark.filterwarnings("ignore:.*complete")
 @pytest.mark.parametrize("kind", ["FORMAT_JSONL", "FORMAT_DELTA"])
 async def test_results_are_written_while_the_job_is_open(cluster, tmp_path, monkeypatch, kind):
-    monkeypatch.setattr(timing, "_MAX_SECONDS", 0.1)
+    monkeypatch.setattr(part_timing, "_MAX_SECONDS", 0.1)
     await cluster.start(output_prefixes=(tmp_path.as_uri(),), output_part_bytes=1000)
     await cluster.start()
     await cluster.start_worker("w")
@@ -38,11 +38,11 @@ async def test_results_are_written_while_the_job_is_open(cluster, tmp_path, monk
 
 async def test_the_limit_grows_with_the_age_of_an_open_ended_job(queue, config):
     job = await queue.get(await put(queue, 1))
-    assert timing.commit_interval(job, config) == 0
-    assert timing.commit_interval(replace(job, is_open=True, input_key="photos"), config) == 0
+    assert part_timing.commit_interval(job, config) == 0
+    assert part_timing.commit_interval(replace(job, is_open=True, input_key="photos"), config) == 0
     for age, limit in ((0, 30), (6000, 600), (10**6, 900)):
         aged = replace(job, is_open=True, create=1000 * (time.time() - age))
-        assert timing.commit_interval(aged, config) == pytest.approx(limit, rel=0.05)
+        assert part_timing.commit_interval(aged, config) == pytest.approx(limit, rel=0.05)
 
 
 async def test_a_scheduler_that_takes_over_writes_the_same_overdue_part(clock, config, tmp_path):

@@ -254,6 +254,7 @@ class JobsCalls(WeightsCalls):
         skip_done: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] = (),
         run_key: str = "",
         estimated_item_count: int = 0,
+        cancel_on_error: bool = True,
     ) -> AsyncOpenJob:
         """Return a context manager for a job that runs while you append its items, and may exceed the quotas.
 
@@ -280,12 +281,15 @@ class JobsCalls(WeightsCalls):
             run_key: as in `create_job`.
             estimated_item_count: about how many items will follow, or 0 if that is unknown. Without it, a
                 `max_error_share` above 0 is checked only once the job is closed.
+            cancel_on_error: if False, an exception or Ctrl-C leaves the job open, as a killed process does. A retry
+                with the same `request_id` can then continue it, within the scheduler's `--upload-timeout`.
 
         Raises:
             UnimplementedError: on entering the block, if the scheduler is older than 0.11.
             ZoofleetError: on entering the block, any error of `create_job` that does not concern items.
         """
         given = tasks_of(tasks)
+        require("cancel_on_error", cancel_on_error, bool)
         require("estimated_item_count", estimated_item_count, int)
         if not 0 <= estimated_item_count < 2**63:
             raise InvalidArgumentError(f"estimated_item_count is {estimated_item_count}; accepted: 0 to 2**63 - 1")
@@ -311,7 +315,7 @@ class JobsCalls(WeightsCalls):
             job, limits = await self._open(draft, request), await self.get_upload_limits()
             return draft, Producer(self._jobs, job, draft.skipper, limits.max_item_bytes, self._retry_timeout)
 
-        return AsyncOpenJob(opener)
+        return AsyncOpenJob(opener, cancel_on_error=cancel_on_error)
 
     async def _open(self, draft: Draft, request: jobs_pb2.OpenJobRequest) -> jobs_pb2.Job:
         try:

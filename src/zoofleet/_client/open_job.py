@@ -23,10 +23,11 @@ class AsyncOpenJob:
     """A job that accepts items while it runs. `AsyncClient.open_job` returns it, for use with `async with`.
 
     Entering the block opens the job, and leaving it closes the job. If an exception leaves the block, the
-    job runs the items that it has, and ends as CANCELLED.
+    job runs the items that it has, and ends as CANCELLED. With `cancel_on_error=False`, it stays open instead.
     """
 
-    def __init__(self, opener: Callable[[], Awaitable[tuple[Draft, Producer]]]) -> None:
+    def __init__(self, opener: Callable[[], Awaitable[tuple[Draft, Producer]]], *, cancel_on_error: bool = True) -> None:
+        self._cancel_on_error = cancel_on_error
         self._opener = opener
         self._opened: tuple[Draft, Producer] | None = None
         self._sending_videos = asyncio.Lock()
@@ -105,7 +106,7 @@ class AsyncOpenJob:
                     await asyncio.wait_for(feed.stream.drain(), _DRAIN_SECONDS)
         finally:
             feed.refuse_more()
-            await (feed.abandon() if feed.job.open else feed.stream.stop())
+            await (feed.abandon() if feed.job.open and self._cancel_on_error else feed.stream.stop())
 
     def _parts(self) -> tuple[Draft, Producer]:
         if self._opened is None:

@@ -137,7 +137,7 @@ class Producer(JobFeed):
         return await self._send_all(items)
 
     async def _send_all(self, items: Sources | AsyncIterable[ItemSource]) -> None:
-        stream, conflicts = self.stream, list[str]()
+        stream, conflicts, numbered_count = self.stream, list[str](), 0
         reader = _Reader(items, lambda: self._max_item_bytes, self._skipper, self.read_count)
         try:
             while await reader.wait(BATCH_ITEMS) and not conflicts:
@@ -146,10 +146,17 @@ class Producer(JobFeed):
                     if item.item_id:
                         if not has_id:
                             await self._number(item)
+                            numbered_count += 1
                         await stream.send([item], conflicts)
                     self.read_count += 1
         except Exception:
             await _settle(stream, conflicts)  # the caller may rely on the items before the failed one
+            if numbered_count:
+                _log.warning(
+                    "%s keeps %d items without IDs of an append that failed; appending them again adds them twice",
+                    self.job.name,
+                    numbered_count,
+                )
             raise
         finally:
             await reader.close()

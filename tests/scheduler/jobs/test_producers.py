@@ -229,3 +229,30 @@ async def test_the_manuals_consumer_survives_ten_kills(cluster, key, tmp_path):
         await queue.client.xadd("photos", {"end": 1})
         name, _ = await (await asyncio.create_subprocess_exec(*command, **options)).communicate()
     await assert_right(cluster, name.decode().strip(), sent, "-1")
+
+
+@pytest.mark.parametrize("error", [RuntimeError, asyncio.CancelledError, errors.DataLossError])
+async def test_a_retry_completes_a_job_that_errors_do_not_cancel(cluster, client, key, error):
+    async def attempt():
+        async with client.open_job(MODEL, request_id=key, cancel_on_error=False) as job:
+            await job.append(NAMED[:3])
+            end = log_end(cluster.redis)
+            await job.append(NAMED[3:6])
+            if error is not errors.DataLossError:
+                raise error
+            cut_back(cluster.redis, end)
+
+    with pytest.raises(error):
+        await attempt()
+    async with client.open_job(MODEL, request_id=key, cancel_on_error=False) as job:
+        await job.append(NAMED)
+    await assert_right(cluster, job.name, SENT)
+
+
+async def test_a_failed_append_says_how_many_items_without_ids_it_has_stored(cluster, client, tmp_path, caplog):
+    async with client.open_job(MODEL) as job:
+        with pytest.raises(errors.MediaNotFoundError):
+            await job.append([*SENT[:3], tmp_path / "missing.jpg"])
+        assert "keeps 3 items without IDs" in caplog.text
+        await job.append(SENT[3:])
+    await assert_right(cluster, job.name, SENT)

@@ -296,7 +296,7 @@ class _Builder:
                 with paused(self._worker):
                     pairs.append((self._seconds(batch, EXACT), self._seconds(batch, _TRIED)))
             shares = tuple(statistics.median(tried / exact for exact, tried in pairs) for pairs in rounds)
-            if max(shares) >= 1 and done + 1 < _LOSING_ROUNDS:
+            if max(shares) > 1 and done + 1 < _LOSING_ROUNDS:
                 continue
             if min(shares) > _HOPELESS or (self._clock() - start) * (done + 1) > _ROUNDS_SECONDS:
                 break

@@ -134,3 +134,13 @@ def test_a_slow_model_runs_few_items_in_its_search(tmp_path: Path, monkeypatch: 
     assert builder.trial(Rung("folded float32", "float32")).is_valid
     assert sum(sizes) < 10
     assert set(sizes) == {1, 2}
+
+
+def test_one_disturbed_round_does_not_reject_the_plan_of_a_slow_model(tmp_path, monkeypatch):
+    name = "mobilenet_v3_small@random"
+    runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig(device="cpu"))
+    monkeypatch.setattr("time.process_time", iter(range(0, 3000, 30)).__next__)
+    builder = _Builder(runner, Request(name, (), "cpu", 1, str(tmp_path)))
+    seconds = iter([30.0, 200.0, 30.0, 15.0, 30.0, 15.0])  # EXACT and the plan in turns
+    monkeypatch.setattr(builder, "_seconds", lambda *_: next(seconds))
+    assert builder.trial(Rung("folded float32", "float32")).shares == (0.5,)

@@ -27,6 +27,7 @@ _MODELS = {
 _TEXTS = {
     "$MODEL": DETECTOR,
     "--category person": "--category red",
+    "-m lraspp_mobilenet_v3_large -m raft_small": f"-m {MAPS} -m raft_small@SHAPES_V1 --flow-size 128 --max-frames 3",
     "--category car --category truck": "--category red --category green",
     '["person", "car"]': '["red", "green"]',
     "--num-flow-updates 32": "--num-flow-updates 2",
@@ -59,6 +60,8 @@ _SKIPPED = {
     r"grpc_tools|jobs_pb2_grpc|python bulk\.py": "uses only the protos, which buf compares",
     r"/data/out|images_per_day": "runs no Zoofleet code",
     r"r3d_18|FastRCNNPredictor": "needs a large model that has no small trained substitute",
+    r"zoofleet\.export\(net|-m parts/": "needs the reader's own network and transform",
+    r"--add-class": "reads the copies that an earlier example made, whose versions depend on the clock",
     r"local_cluster\(|models quantize|resnet18@parts": "takes too long",
 }
 """Patterns for `PAGE CODE`, and why the matching examples are not run."""

@@ -16,7 +16,7 @@ from typing import Any, Final
 from zoofleet.scheduler.queue.records import StagedItem
 
 PACK_BYTES: Final = 8 * 1024 * 1024
-"""A batch of appended items is stored once it has this many bytes."""
+"""A batch of appended items is stored once it has this many bytes. A larger item gets a file of its own."""
 
 MAX_PACK_BYTES: Final = 2 * PACK_BYTES
 
@@ -52,9 +52,9 @@ def _groups(items: Sequence[StagedItem], inline_bytes: int, pack_bytes: int) -> 
     groups, room = list[list[int]](), 0
     for place, item in enumerate(items):
         if item.size > inline_bytes:
-            if item.size > room:
+            if item.size > min(room, PACK_BYTES):
                 groups.append([])
-                room = pack_bytes
+                room = pack_bytes if item.size <= PACK_BYTES else 0
             groups[-1].append(place)
             room -= item.size
     return groups

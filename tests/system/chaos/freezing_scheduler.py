@@ -58,8 +58,8 @@ class Switches:
             write(folder, name, data)
             self._reach("part-written", is_part)
 
-        async def count_part(*arguments: Any) -> bool:
-            counted = await finish(*arguments)
+        async def count_part(*arguments: Any, **options: Any) -> bool:
+            counted = await finish(*arguments, **options)
             self._reach("part-counted")
             return counted
 

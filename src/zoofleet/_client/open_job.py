@@ -26,7 +26,9 @@ class AsyncOpenJob:
     job runs the items that it has, and ends as CANCELLED. With `cancel_on_error=False`, it stays open instead.
     """
 
-    def __init__(self, opener: Callable[[], Awaitable[tuple[Draft, Producer]]], *, cancel_on_error: bool = True) -> None:
+    def __init__(
+        self, opener: Callable[[], Awaitable[tuple[Draft, Producer]]], *, cancel_on_error: bool = True
+    ) -> None:
         self._cancel_on_error = cancel_on_error
         self._opener = opener
         self._opened: tuple[Draft, Producer] | None = None

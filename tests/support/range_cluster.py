@@ -161,6 +161,9 @@ def _serve(folder, seconds):
     class BySize:
         min_side = None
 
+        def activation_bytes(self, prepared):
+            return 0
+
         def prepare(self, images, options):
             (picture,) = images
             if picture.height == CRASHES:

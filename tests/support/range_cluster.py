@@ -160,9 +160,7 @@ def _serve(folder, seconds):
 
     class BySize:
         min_side = None
-
-        def activation_bytes(self, prepared):
-            return 0
+        activation_bytes = staticmethod(lambda _prepared: 0)
 
         def prepare(self, images, options):
             (picture,) = images
